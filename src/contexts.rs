@@ -100,7 +100,7 @@ impl Contexts {
             file.read_to_end(&mut bytes)?;
             // The whole error would quote a line, which can have a token.
             toml::from_str(&text::decode(&bytes)?)
-                .map_err(|error| anyhow::anyhow!("{}; mend or remove it", error.message()))
+                .map_err(|error| anyhow::anyhow!("{}; fix or remove it", error.message()))
         };
         read().with_context(|| format!("read {}", path.display()))
     }

@@ -17,7 +17,7 @@ use crate::ctx::Ctx;
 use crate::out::{self, Table};
 use crate::progress;
 
-/// How long the API may be away before the command gives up beginning or following a release.
+/// How long the API may be unreachable before the command gives up beginning or following a release.
 const PATIENCE: Duration = Duration::from_secs(30);
 const RETRY_PAUSE: Duration = Duration::from_millis(300);
 /// A conflict that comes this often without another release has another cause.

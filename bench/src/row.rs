@@ -96,7 +96,7 @@ pub(crate) const ROWS: &[Row] = &[
     Row { name: "download", summary: "one download across 150 ms", measure: |args| one(download::far(args)) },
     Row {
         name: "wan",
-        summary: "pages and downloads across long lines with loss, beside TCP",
+        summary: "pages and downloads across long paths with loss, beside TCP",
         measure: |args| Box::pin(wan::run(args)),
     },
     Row {

@@ -1,6 +1,6 @@
 //! Fault injection for a testbed. A [`Fault`] is plain data with a text form for the command line.
 //!
-//! The crate's engine keeps the nodes of a testbed in line with the active faults. The testbed kills, pauses,
+//! The crate's engine reconciles the nodes of a testbed with the active faults. The testbed kills, pauses,
 //! restarts and drains nodes, and the processes of crashed Machines get a signal. The other faults are rules
 //! for links and settings of single nodes, which the nodes get through their API and imitate.
 //!

@@ -416,7 +416,7 @@ impl Backhaul {
         is_duplicate.then_some((duplicate, state == [1]))
     }
 
-    /// Returns the measured distances to the peers and whether they answer.
+    /// Returns the measured latencies to the peers and whether they answer.
     pub fn proximity(&self) -> Arc<Peers> {
         Arc::clone(&self.0.proximity)
     }

@@ -2,7 +2,7 @@
 //! sends to a peer.
 //!
 //! Each node applies rules only to its outgoing packets, so each direction of a link has its own
-//! rule. Two layers are combined: simulated distances, set by the node, and faults, set over the
+//! rule. Two layers are combined: simulated latencies, set by the node, and faults, set over the
 //! API. Packets to an address without a rule pass unchanged.
 
 mod datagrams;
@@ -73,7 +73,7 @@ pub struct LinkCounts {
 }
 
 impl LinkTable {
-    /// Replaces the simulated distances; peers that are not named have none.
+    /// Replaces the simulated latencies; peers that are not named have none.
     pub fn set_distances(&self, distances: BTreeMap<NodeNumber, LinkRule>) {
         self.change(|layers| layers.distances = distances);
     }
@@ -87,7 +87,7 @@ impl LinkTable {
         self.with_layers(|layers| layers.faults.clone())
     }
 
-    /// Returns the combined rule of distance and faults for the link to `peer`.
+    /// Returns the combined rule of latency and faults for the link to `peer`.
     pub fn effective_rule(&self, peer: NodeNumber) -> LinkRule {
         self.with_layers(|layers| layers.effective_rule(peer))
     }

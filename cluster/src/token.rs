@@ -129,7 +129,7 @@ mod tests {
     fn error_does_not_contain_the_input() {
         let text = token(vec!["127.0.0.1:1".parse().unwrap()]).to_string();
         let id = HEXLOWER.encode(TokenId(ulid::Ulid(5)).to_string().as_bytes());
-        let (before, after) = text.split_once(&format!("1a{id}")).expect("the id has 26 letters");
+        let (before, after) = text.split_once(&format!("1a{id}")).expect("the id has 26 characters");
         let error = format!("{before}24{id}{after}").parse::<JoinTokenText>().unwrap_err();
         assert_eq!(error, InvalidToken::Damaged("malformed".to_owned()));
     }

@@ -44,7 +44,7 @@ pub(super) fn choose(situation: Situation) -> Origin {
 /// Whether a deploy has given the Machine a command on its node's own files.
 pub(super) fn runs_in_place(machine: &MachineJson) -> bool {
     let config: &MachineConfig = &machine.config;
-    // Of a Machine whose node is away, only the name of the image may be known.
+    // Of a Machine whose node is unreachable, only the name of the image may be known.
     let has_image = config.pinned_image().is_some()
         || (machine.host_status == UNREACHABLE && !machine.image_ref.digest.is_empty());
     skein_releases::is_deployed(machine) && config.has_command() && !has_image

@@ -207,7 +207,7 @@ pub(super) async fn describe_two_servers(client: &Client) -> anyhow::Result<()> 
     Ok(())
 }
 
-/// Waits until the cluster sees a node as alive and without trouble. The client may have to find another node meanwhile.
+/// Waits until the cluster sees a node as alive and healthy. The client may have to find another node meanwhile.
 pub(super) async fn until_listed(client: &Client, name: &NodeName) -> anyhow::Result<()> {
     let deadline = Instant::now() + LISTED_TIMEOUT;
     loop {

@@ -250,7 +250,7 @@ impl Helper {
                 anyhow!("the binary does not run on {destination} ({said}); {REMEDY}")
             }
             Some(_) => anyhow!(
-                "the binary can't be copied to {destination} or run there: {said}; mend that, and repeat the command"
+                "the binary can't be copied to {destination} or run there: {said}; fix that, and repeat the command"
             ),
         })
     }

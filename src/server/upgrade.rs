@@ -92,13 +92,13 @@ pub(super) async fn run(args: UpgradeArgs, ctx: &Ctx) -> anyhow::Result<()> {
     if ctx.json && !args.dry_run { out::json(&serde_json::json!({ "upgraded": upgraded })) } else { Ok(()) }
 }
 
-/// A node that restarts beside one that is away can cost the cluster store its quorum.
+/// A node that restarts beside one that is unreachable can cost the cluster store its quorum.
 fn check_health(nodes: &[NodeJson]) -> anyhow::Result<()> {
     for NodeJson { name, alive, trouble, .. } in nodes {
         ensure!(alive, "{name} is dead; start it, or run `skein node remove {name}`");
         ensure!(
             trouble.is_none(),
-            "{name} has trouble: {}; mend that first",
+            "{name} is unhealthy: {}; fix that first",
             trouble.as_deref().unwrap_or_default()
         );
     }

@@ -27,7 +27,7 @@ pub(crate) struct ClusterArgs {
     /// How Machines are isolated from each other [default: auto]
     #[arg(long, value_enum)]
     pub(super) isolation: Option<Isolation>,
-    /// Whether distances between regions are simulated [default: real]
+    /// Whether latencies between regions are simulated [default: real]
     #[arg(long, value_enum)]
     pub(super) latency: Option<Latency>,
     /// The local port at which the first node serves HTTP [default: one that follows from the cluster's name]
@@ -98,7 +98,7 @@ pub(crate) enum Isolation {
     Portable,
 }
 
-/// Whether distances between regions are simulated.
+/// Whether latencies between regions are simulated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
 pub(crate) enum Latency {
     /// RTT = 4 ms + km/75

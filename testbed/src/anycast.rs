@@ -1,5 +1,5 @@
-//! The anycast front. With anycast, the Internet brings a client to the nearest edge, which is the proxy of a
-//! node. The front imitates that: it opens one local port for a public address and port as seen from a
+//! The anycast proxy. With anycast, the Internet brings a client to the nearest edge, which is the proxy of a
+//! node. The proxy imitates that: it opens one local port for a public address and port as seen from a
 //! region, and forwards each connection to the nearest live edge. A PROXY protocol header tells the edge the
 //! client's address.
 
@@ -33,12 +33,12 @@ const REPORTERS: usize = 3;
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout for connecting to an edge on this host.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
-/// The maximum number of connections of all fronts. Further connections are closed at once.
+/// The maximum number of connections of all proxies. Further connections are closed at once.
 const MAX_CONNECTIONS: usize = 10_000;
 /// The pause after `accept` has failed, so that the loop does not use a whole core.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// What a front represents: a public address and port of an app, as seen from a region.
+/// What a proxy represents: a public address and port of an app, as seen from a region.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct FrontKey {
     app: AppName,
@@ -46,7 +46,7 @@ struct FrontKey {
     public: SocketAddr,
 }
 
-/// The fronts of a testbed. They are closed when the last handle is dropped.
+/// The proxies of a testbed. They are closed when the last handle is dropped.
 ///
 /// An edge gets no new connections from the moment at which its process ends or is paused. If it is draining,
 /// it gets none as soon as the nodes have noticed this, plus [`REPORT_LIFETIME`]. An edge that is still
@@ -65,7 +65,7 @@ struct RegionFronts {
     nodes: tokio::sync::Mutex<Option<(Instant, Arc<Vec<NodeJson>>)>>,
     /// The last incarnation of each node that has been ready for clients. A later one lets its clients wait.
     started: Mutex<BTreeMap<NodeName, u64>>,
-    /// The addresses on which edges accept the connections of a front, by node and incarnation.
+    /// The addresses on which edges accept the connections of a proxy, by node and incarnation.
     edge_addresses: Mutex<BTreeMap<(NodeNumber, u64, FrontKey), SocketAddr>>,
     /// One permit for each connection that can still be opened.
     free_connections: Arc<Semaphore>,
@@ -110,14 +110,14 @@ impl Anycast {
         if let Some(front) = fronts.get(&key) {
             return Ok(*front);
         }
-        let io = TestbedError::io("listen on loopback for the anycast front");
+        let io = TestbedError::io("listen on loopback for the anycast proxy");
         let testbed = &self.0.testbed;
         let version = if public.is_ipv4() { "4" } else { "6" };
         let port = public.port().to_string();
         let words = [testbed.dir().name().as_str(), from.as_str(), app.as_str(), version, &port];
         let listener =
             LocalPort::usual(&words, &format!("{app} from {from}"), testbed.progress()).await.map_err(io)?;
-        let front = listener.ipv4.local_addr().map_err(TestbedError::io("read a front's address"))?;
+        let front = listener.ipv4.local_addr().map_err(TestbedError::io("read a proxy's address"))?;
         fronts.insert(key.clone(), front);
         let shared = Arc::downgrade(&self.0);
         let mut listeners = self.0.listeners.lock().unwrap_or_else(PoisonError::into_inner);
@@ -148,7 +148,7 @@ impl Anycast {
                         });
                     }
                     Err(error) => {
-                        tracing::warn!(%error, "a front could not accept a connection");
+                        tracing::warn!(%error, "a proxy could not accept a connection");
                         tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                     }
                 }

@@ -92,7 +92,7 @@ pub enum TestbedError {
     /// The testbed is shutting down.
     #[error("the testbed is ending")]
     Ending,
-    /// The testbed has or had an API front.
+    /// The testbed has or had an API proxy.
     #[error("the API of a testbed can be served only once")]
     AlreadyServed,
 }

@@ -1,6 +1,6 @@
-//! The API front: one address that stays valid while any node is alive.
+//! The API proxy: one address that stays valid while any node is alive.
 //!
-//! The front answers requests for the dashboard, for paths below `/skein/v1/testbed/` and for the local
+//! The API proxy answers requests for the dashboard, for paths below `/skein/v1/testbed/` and for the local
 //! address of an app. All other requests are streamed to a live node. Usually that is the first one that is
 //! ready, and not another one for each request, so that a read sees the previous write.
 
@@ -37,7 +37,7 @@ const MAX_ENDPOINT_BODY: usize = 1 << 20;
 /// The number of apps that get a port of their own without `skein endpoint`.
 const MAX_DIRECT_PORTS: usize = 200;
 
-/// The running API front. Dropping it stops the server.
+/// The running API proxy. Dropping it stops the server.
 #[derive(Debug)]
 pub struct Front(#[expect(dead_code, reason = "aborts its tasks when it is dropped")] JoinSet<()>);
 
@@ -58,7 +58,7 @@ impl Front {
         tasks.spawn(async move {
             // `serve` returns only if it fails.
             if let Err(error) = skein_http::serve(listener, router, |_| (), CancellationToken::new()).await {
-                tracing::error!(%error, "the API front ended");
+                tracing::error!(%error, "the API proxy ended");
             }
         });
         Ok(Self(tasks))
@@ -157,8 +157,8 @@ async fn change_node(
     }
 }
 
-/// Handles a request for an app's local address. If the request names a region, the anycast front chooses the edge, and
-/// the address is the anycast front's own port. The anycast front serves only TCP, so for UDP the address is that of the
+/// Handles a request for an app's local address. If the request names a region, the anycast proxy chooses the edge, and
+/// the address is the anycast proxy's own port. The anycast proxy serves only TCP, so for UDP the address is that of the
 /// edge.
 async fn endpoints(State(shared): State<FrontParts>, request: Request) -> Response {
     let (mut head, body) = request.into_parts();

@@ -1,4 +1,4 @@
-//! The order in which the API front tries the nodes for a request.
+//! The order in which the API proxy tries the nodes for a request.
 
 use skein_model::{NodeName, RegionCode};
 use skein_routing::explain::RequestRef;

@@ -2,7 +2,7 @@
 
 use tokio::runtime::{Handle, RuntimeFlavor};
 
-/// Runs `work`, which may wait for a stalled disk or a full pipe, while the fronts continue on another thread.
+/// Runs `work`, which may wait for a stalled disk or a full pipe, while the proxies continue on another thread.
 pub(crate) fn blocking<T>(work: impl FnOnce() -> T) -> T {
     match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
         Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(work),

@@ -131,12 +131,12 @@ impl Testbed {
         &self.0.token
     }
 
-    /// Returns a client with the operator's token, for the address of a node's API or of the front.
+    /// Returns a client with the operator's token, for the address of a node's API or of the API proxy.
     pub fn client(&self, api: &str, timeout: Duration) -> Client {
         self.0.client.at(api).with_timeout(timeout)
     }
 
-    /// Returns the address of the API front. It responds while [`crate::Front`] is running.
+    /// Returns the address of the API proxy. It responds while [`crate::Front`] is running.
     pub fn api_url(&self) -> &str {
         &self.0.api_url
     }

@@ -27,7 +27,7 @@ impl Express {
         Ok(Self { environment, folder })
     }
 
-    /// Lets replicas confirm notes while the primary is away.
+    /// Lets replicas confirm notes while the primary is unreachable.
     fn plant_bug(&self) {
         let mut patch = Command::new("git");
         patch.args(["apply", "notes-anywhere.patch"]).current_dir(&self.folder);

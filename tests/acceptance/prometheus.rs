@@ -23,7 +23,7 @@ const SOURCES: [&str; 6] = [
 
 /// Returns the names of Skein's metrics in a file.
 fn metrics_in(file: &Path) -> BTreeSet<String> {
-    // JSON writes a line break as a backslash and a letter, which does not belong to the next name.
+    // JSON writes a line break as a backslash and a character, which does not belong to the next name.
     let text = fs::read_to_string(file).unwrap().replace("\\n", " ");
     let words = text.split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_');
     let is_metric = |word: &&str| ["fly_", "process_", "skein_"].iter().any(|begin| word.starts_with(begin));

@@ -1,4 +1,4 @@
-//! Tests of public IP addresses: allocation, release, shared addresses and the anycast front.
+//! Tests of public IP addresses: allocation, release, shared addresses and the anycast proxy.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -151,7 +151,7 @@ fn anycast_front_routes_to_the_nearest_running_edge() {
     let tokyo: SocketAddr = json_string(&tokyo[0]["connect"]).parse().unwrap();
     let shared = Request::get(tokyo, "/").header("host", "hello.localhost").expect_success();
     assert_eq!(shared.field("edge_region"), "nrt");
-    // `fly-client-ip` holds the address of the client, not that of the anycast front.
+    // `fly-client-ip` holds the address of the client, not that of the anycast proxy.
     let request = Request::get(from_paris, "/").expect_success().json();
     assert_eq!(json_string(&request["headers"]["fly-client-ip"]), "127.0.0.1");
 

@@ -207,7 +207,7 @@ fn dig_from_a_region_names_the_edge_that_the_anycast_front_takes() {
     let front = cluster.skein_json(&["endpoint", "hello", "--from", "cdg", "--json"]);
     let front = crate::support::cluster::local_address_for_dedicated_ipv6(&front);
     let expect_edge = |region: &str| {
-        eventually("dig and the front agree", TIMEOUT, || {
+        eventually("dig and the anycast proxy agree", TIMEOUT, || {
             let answer = cluster.skein_json(&["dig", "--from", "cdg", "hello.localhost", "--json"]);
             let reply = crate::support::http::Request::get(front, "/").reply();
             let is_at_edge = reply.header("fly-request-id").is_some_and(|id| id.ends_with(region));

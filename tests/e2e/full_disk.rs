@@ -110,7 +110,7 @@ fn node_with_full_disk_refuses_tokens_until_its_registry_is_current() {
         reply => Err(reply.text()),
     });
     assert_eq!(apps(&first.operator).status, 200);
-    eventually("the other nodes report no trouble", TIMEOUT, || {
+    eventually("the other nodes report no problem", TIMEOUT, || {
         let nodes = first.call_as_operator("GET", "/skein/v1/nodes", json!(null));
         if nodes.as_array().unwrap().iter().all(|node| node["trouble"].is_null()) {
             Ok(())

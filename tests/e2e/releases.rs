@@ -143,7 +143,7 @@ fn only_machine_is_replaced_without_a_gap_and_survives_each_kind_of_bad_version(
     let before = identity();
     let plan = deploy(&app, "--dry-run").expect_success();
     assert!(
-        plan.starts_with("1. create a cordoned deputy of group app in iad\n2. send")
+        plan.starts_with("1. create a cordoned surge Machine of group app in iad\n2. send")
             && plan.contains("3. update Machine"),
         "{plan}"
     );

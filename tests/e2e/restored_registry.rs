@@ -60,7 +60,7 @@ fn only_node_starts_with_an_older_registry_once_the_operator_accepts_the_loss() 
 
 #[test]
 fn node_whose_registry_differs_from_the_leaders_says_so_until_it_is_discarded() {
-    // Given: a leader that went on with an older cluster store while the node with the later changes was away.
+    // Given: a leader that went on with an older cluster store while the node with the later changes was unreachable.
     let environment = TestEnvironment::new();
     let file = folder_of(&environment, "iad").join("data/registry.redb");
     let start_second = |first: &Node| {
@@ -90,7 +90,7 @@ fn node_whose_registry_differs_from_the_leaders_says_so_until_it_is_discarded() 
     assert!(
         Request::get(second.api, "/metrics").expect_success().text().contains("\nskein_registry_diverged 1")
     );
-    eventually("the leader lists the trouble", TIMEOUT, || {
+    eventually("the leader lists the problem", TIMEOUT, || {
         let list = skein_at(&environment, &first, &["node", "list"]).expect_success();
         if list.contains("its cluster store differs") { Ok(()) } else { Err(list) }
     });

@@ -153,7 +153,7 @@ fn node_that_is_cut_off_refuses_organizations_and_lets_the_operator_repair_it() 
             "{reply:?}"
         );
     }
-    eventually("the node shows the trouble", TIMEOUT, || {
+    eventually("the node shows the problem", TIMEOUT, || {
         let list = skein_at(&environment, &cut_off, &["node", "list"]).expect_success();
         if list.contains("cut off from it") { Ok(()) } else { Err(list) }
     });

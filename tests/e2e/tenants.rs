@@ -113,7 +113,7 @@ fn adopted_process_of_root_stays_closed_to_its_organization() {
     assert_eq!(pids(), before);
     assert_eq!(server.as_tenant(&format!("{machine}/exec"), json!({"command": ["id"]})).status, 403);
 
-    // A process that ended while the node was away is replaced by one without these rights.
+    // A process that ended while the node was down is replaced by one without these rights.
     let server = server.restart(|| before.iter().for_each(|pid| signal(*pid, "KILL")));
     assert_eq!(server.run(&machine, "echo $(id -u) $KEY"), "65534 tenant");
     server.node.call_as_operator("DELETE", &format!("/v1/apps/web/{machine}?force=true"), Value::Null);

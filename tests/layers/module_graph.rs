@@ -240,7 +240,7 @@ fn string_length(text: &str) -> usize {
     end.unwrap() + 2
 }
 
-/// The length of a string such as `r#"…"#` or `br"…"`; `None` for a name that begins with the same letter.
+/// The length of a string such as `r#"…"#` or `br"…"`; `None` for a name that begins with the same character.
 fn raw_string_length(text: &str) -> Option<usize> {
     let quoted = text.strip_prefix(['b', 'c']).unwrap_or(text).strip_prefix('r')?;
     let content = quoted.trim_start_matches('#').strip_prefix('"')?;

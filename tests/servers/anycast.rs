@@ -99,7 +99,7 @@ fn route_leads_to_the_nearest_ready_edge_and_ends_with_its_process() {
     servers[0].sh("kill -STOP $(cat /run/skein.pid)").expect_success();
     expect("syd", "a hang");
 
-    // The other two are away, so this is the last edge.
+    // The other two are unreachable, so this is the last edge.
     let token = std::fs::read_to_string(servers[0].path("/var/lib/skein/operator.token")).unwrap();
     let drain = format!(
         "curl -sSf -X POST -H 'authorization: Bearer {}' 127.0.0.1:4280/skein/v1/nodes/syd-1/drain",

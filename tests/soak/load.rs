@@ -1,5 +1,5 @@
 //! Sends requests at a fixed rate, without waiting for earlier responses, over kept and new connections, as
-//! many clients behind an anycast front would. A withdrawn edge gets no new connections; its existing
+//! many clients behind an anycast proxy would. A withdrawn edge gets no new connections; its existing
 //! connections are used until the edge closes them.
 
 use std::collections::VecDeque;

@@ -144,7 +144,7 @@ impl Drop for TestEnvironment {
     }
 }
 
-/// Adds the options of `skein up` that `args` leave open. Only a test that asks for distances waits for them, and no
+/// Adds the options of `skein up` that `args` leave open. Only a test that asks for latencies waits for them, and no
 /// test asks the host's name server about host names, or Docker Hub for an image.
 fn add_defaults(up: &mut Command, args: &[&str], isolation: &str) {
     for option in [

@@ -56,7 +56,7 @@ pub(super) struct Rule {
     pub(super) reads: bool,
     /// Whether the operator can call the route also on a node that can't trust its cluster store.
     pub(super) repairs: bool,
-    /// Whether the route is needed to mend a full disk.
+    /// Whether the route is needed to fix a full disk.
     pub(super) frees_space: bool,
     /// Whether a token that is limited to one app can call the route. Its handler must reveal no other app.
     pub(super) serves_one_app: bool,

@@ -1,6 +1,6 @@
 //! Tells "it does not exist" from "this node has not heard of it".
 //!
-//! Only its own node stores a Machine, and gossip is kept in memory. A node that starts while another is away
+//! Only its own node stores a Machine, and gossip is kept in memory. A node that starts while another is unreachable
 //! therefore knows nothing of that node's Machines, and a node that is cut off misses the new ones.
 
 use axum::http::{HeaderMap, StatusCode};

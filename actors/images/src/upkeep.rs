@@ -1,4 +1,4 @@
-//! Brings a node's images in line with the cluster store: makes lost copies again, reports what the node holds and uses, and
+//! Reconciles a node's images with the cluster store: makes lost copies again, reports what the node holds and uses, and
 //! removes unused images and files.
 
 use std::collections::BTreeSet;

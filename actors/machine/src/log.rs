@@ -140,7 +140,7 @@ impl MachineLog {
     }
 }
 
-/// The bytes without the start of a UTF-8 letter that a limit has cut.
+/// The bytes without the start of a UTF-8 character that a limit has cut.
 pub(crate) fn whole_letters(bytes: &[u8]) -> &[u8] {
     let rest = bytes.utf8_chunks().last().map_or(&[][..], |chunk| chunk.invalid());
     let is_cut = str::from_utf8(rest).is_err_and(|error| error.error_len().is_none());

@@ -28,7 +28,7 @@ use skein_model::facts::Pools;
 use skein_model::isolation::IsolationChoice;
 use skein_model::{HostName, NodeName, OrgSlug, RegionCode};
 
-/// Whether distances between regions are simulated.
+/// Whether latencies between regions are simulated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Latency {

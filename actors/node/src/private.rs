@@ -109,7 +109,7 @@ impl PrivateNetwork {
 }
 
 /// Opens the router once it knows what the packets of Machines may reach. After a start, the cluster store can lack policies:
-/// those that were made while the node was away, and those that it applied just before a crash.
+/// those that were made while the node was unreachable, and those that it applied just before a crash.
 async fn open(router: PacketRouter, filtering: Arc<FilteringRouter>, registry: RaftRegistry, edge: Edge) {
     let catching_up = async {
         while let Err(error) = registry.catch_up().await {

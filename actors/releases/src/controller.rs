@@ -1,4 +1,4 @@
-//! Brings this node's Machines and volumes in line with the cluster store: deferred work, missed releases and secrets,
+//! Reconciles this node's Machines and volumes with the cluster store: deferred work, missed releases and secrets,
 //! Machines of destroyed apps, destroyed volumes, standbys and schedules.
 
 mod act;

@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep};
 use crate::fleet::Host;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// How long a driver must have been away before the cluster store's leader takes its place.
+/// How long a driver must have been unreachable before the cluster store's leader takes its place.
 const HANDOVER_TIME: Duration = Duration::from_secs(2);
 
 /// Runs until it is dropped, or the cluster store ends.

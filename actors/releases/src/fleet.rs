@@ -64,7 +64,7 @@ pub enum Order {
     },
     Cordon,
     Uncordon,
-    /// Kills its process. If its node is away, the Machine counts as destroyed, and ends when the node is back.
+    /// Kills its process. If its node is unreachable, the Machine counts as destroyed, and ends when the node is back.
     Destroy,
 }
 

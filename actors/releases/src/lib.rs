@@ -1,4 +1,4 @@
-//! Plans releases, carries them out, and keeps each node's Machines in line with the cluster store.
+//! Plans releases, carries them out, and reconciles each node's Machines with the cluster store.
 
 pub mod controller;
 pub mod driver;

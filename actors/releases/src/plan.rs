@@ -74,7 +74,7 @@ impl<'a> Planner<'a> {
         }
         stages.extend(target.restart.iter().flat_map(|before| restart::backward(before, inventory)));
         stages.retain(|stage| !stage.is_empty());
-        // A node that is away may have made its Machine without anybody knowing.
+        // A node that is unreachable may have made its Machine without anybody knowing.
         let added = target.wanted().iter().filter(|machine| find(target.before(), machine.id).is_none());
         let temporary =
             inventory.machines.iter().filter(|seen| seen.role.is_temporary()).map(|seen| &seen.actual);

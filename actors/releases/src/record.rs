@@ -97,7 +97,7 @@ impl Survey {
         let is_described = history
             .current()
             .is_some_and(|current| current.target.version == 0 && current.target.groups == target.groups);
-        // Machines that have missed a release show no version while their node is away.
+        // Machines that have missed a release show no version while their node is unreachable.
         if is_described
             || history
                 .0

@@ -1,4 +1,4 @@
-//! What the cluster store knows of Machines whose nodes are away.
+//! What the cluster store knows of Machines whose nodes are unreachable.
 
 use std::sync::Arc;
 

@@ -262,14 +262,14 @@ pub struct EndpointRequest {
     /// Only return the address at this node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<NodeName>,
-    /// Only return the address at the node that the anycast front would choose for a client in this region.
+    /// Only return the address at the node that the anycast proxy would choose for a client in this region.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub from: Option<String>,
     /// `tcp` (default) or `udp`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub protocol: Option<String>,
     /// Whether connections begin with a PROXY protocol header that contains the client's address, as those of
-    /// the testbed's anycast front do.
+    /// the testbed's anycast proxy do.
     #[serde(rename = "told", default, skip_serializing_if = "std::ops::Not::not")]
     pub with_proxy_header: bool,
 }
@@ -417,7 +417,7 @@ pub struct ListedJoinTokenJson {
 /// The network faults of a node's links.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 pub struct LinksJson {
-    /// The faults that were added, one rule per peer. Links to other peers only have the simulated distance.
+    /// The faults that were added, one rule per peer. Links to other peers only have the simulated latency.
     pub rules: Vec<LinkJson>,
 }
 

@@ -98,7 +98,7 @@ pub(super) async fn nodes(args: &Args) -> anyhow::Result<Vec<Report>> {
     }
     let report = |title, unit, figures, wanted| {
         let settings =
-            format!("{count} nodes with real distances; the ratio is wanted beside the third version");
+            format!("{count} nodes with real latencies; the ratio is wanted beside the third version");
         Report::new(title, unit, Better::Lower, settings)
             .with(figures, vec![])
             .with_ratios()

@@ -24,6 +24,6 @@ pub(super) async fn ready(args: &Args) -> anyhow::Result<Report> {
         figures.push(Figure::new(&format!("{nodes} nodes"), &version, &command, values));
     }
     let settings =
-        format!("`skein up --detach` with the sample app and real distances, {} times each", args.rounds);
+        format!("`skein up --detach` with the sample app and real latencies, {} times each", args.rounds);
     Ok(Report::new("up to ready", "ms", Better::Lower, settings).with(figures, vec![]))
 }

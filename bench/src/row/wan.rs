@@ -1,6 +1,6 @@
-//! Pages and downloads across long lines that lose or reorder packets, beside nginx over the kernel's TCP.
+//! Pages and downloads across long paths that lose or reorder packets, beside nginx over the kernel's TCP.
 //!
-//! The line is the limit here and not the processor, so all programs run at the same time, each on lines of its own.
+//! The path is the limit here and not the processor, so all programs run at the same time, each on paths of its own.
 
 mod clients;
 mod line;
@@ -33,14 +33,14 @@ struct Contender {
     proxy: Proxy,
 }
 
-/// One round of one program on one line.
+/// One round of one program on one path.
 struct Round {
     pages: Times,
     download_mbit: f64,
     download_loss_percent: f64,
     /// Beside the download.
     small: Times,
-    /// The share of the line for a TCP connection that joins a download. Only measured on a clean line.
+    /// The share of the path for a TCP connection that joins a download. Only measured on a clean path.
     rival_percent: f64,
 }
 
@@ -154,7 +154,7 @@ fn reports(shape: Shape, rounds: &[(&Contender, &[Round])], args: &Args) -> Vec<
         all.extend([
             report("its lost packets", "%", Better::Lower, |round| round.download_loss_percent)
                 .with_goal(OURS, 5.0),
-            report("a TCP connection that joins it", "% of the line", Better::Higher, |round| {
+            report("a TCP connection that joins it", "% of the path", Better::Higher, |round| {
                 round.rival_percent
             })
             .with_goal(OURS, 25.0),

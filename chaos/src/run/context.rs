@@ -42,7 +42,7 @@ pub enum RunProgress {
 
 /// What all parts of a run use.
 pub(super) struct Context<'a> {
-    /// A client for the testbed's API front.
+    /// A client for the testbed's API proxy.
     pub(super) client: Client,
     pub(super) cluster: &'a ClusterJson,
     pub(super) scenario: &'a Scenario,

@@ -42,7 +42,7 @@ impl Group {
 #[derive(Debug, Default)]
 pub struct Journal {
     groups: BTreeMap<Group, VecDeque<Arc<Entry>>>,
-    /// The latest event about each peer that is away now. It stays, however long that lasts.
+    /// The latest event about each peer that is unreachable now. It stays, however long that lasts.
     absent: BTreeMap<NodeName, Arc<Entry>>,
 }
 

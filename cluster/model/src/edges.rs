@@ -1,5 +1,5 @@
 //! Decides which edges get clients: those in the answers of the public DNS, those that announce the anycast addresses,
-//! and the one that a testbed's anycast front takes.
+//! and the one that a testbed's anycast proxy takes.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -57,7 +57,7 @@ pub enum Route {
 }
 
 impl Route {
-    /// What the operator has to mend, as [`Unready::words`].
+    /// What the operator has to fix, as [`Unready::words`].
     pub fn problem(self) -> Option<(&'static str, &'static str)> {
         Some(match self {
             Self::Announced | Self::Withdrawn => return None,

@@ -1,4 +1,4 @@
-//! Simulated distances and network faults of the links between nodes: decides what happens to each packet.
+//! Simulated latencies and network faults of the links between nodes: decides what happens to each packet.
 
 use std::time::Duration;
 
@@ -63,7 +63,7 @@ impl LinkRule {
         *self == Self::default()
     }
 
-    /// Combines two rules, such as the simulated distance of a link and additional faults.
+    /// Combines two rules, such as the simulated latency of a link and additional faults.
     pub fn plus(&self, other: &Self) -> Self {
         let either = |a: f64, b: f64| 1.0 - (1.0 - a) * (1.0 - b);
         let rate = match (self.rate, other.rate) {

@@ -110,7 +110,7 @@ pub(crate) fn is_set_by_proxy(name: &str) -> bool {
 /// Whether an app may confuse the header with a header that the proxy sets. CGI servers map both
 /// `fly_replay_src` and `fly-replay-src` to `HTTP_FLY_REPLAY_SRC` (RFC 3875 section 4.1.18).
 fn is_underscore_variant(name: &str) -> bool {
-    // Check the first letter first: this runs for every header of every request, and few headers match.
+    // Check the first character first: this runs for every header of every request, and few headers match.
     name.starts_with(['f', 'x']) && name.contains('_') && is_set_by_proxy(&name.replace('_', "-"))
 }
 

@@ -98,7 +98,7 @@ impl ControllerFactory for Factory {
     }
 }
 
-/// A controller that knows no limit of the line, and doubles its window in each round until it meets one.
+/// A controller that knows no limit of the path, and doubles its window in each round until it meets one.
 fn slow_start(window: u64, now: Instant, mtu: u16) -> Cubic {
     let mut config = CubicConfig::default();
     config.initial_window(window);
@@ -216,7 +216,7 @@ impl TolerantCubic {
 
     fn back_off(&mut self, now: Instant, is_persistent: bool) {
         if is_persistent {
-            // An outage says nothing about the rate of the line.
+            // An outage says nothing about the rate of the path.
             self.cubic = slow_start(2 * u64::from(self.mtu), now, self.mtu);
         } else {
             self.cubic.on_congestion_event(now, now, false, 0);

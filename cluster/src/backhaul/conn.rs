@@ -24,7 +24,7 @@ use skein_clock as clock;
 /// The number of unanswered probes that are remembered.
 const MAX_PENDING_PROBES: usize = 16;
 /// The number of probes that are sent at the short interval, beginning with the first one of a
-/// connection, to measure the distance soon.
+/// connection, to measure the latency soon.
 const FIRST_PROBES: u64 = 4;
 /// This end probes an idle peer at least once in this number of idle intervals, even if the peer
 /// sends packets itself.
@@ -79,7 +79,7 @@ impl Conn {
 /// Decides when the next probe is due, and evaluates the answers.
 pub(super) struct Probes {
     next_number: u64,
-    /// On a connection on demand, the distance is not worth a series of probes before the peer is used. A single probe
+    /// On a connection on demand, the latency is not worth a series of probes before the peer is used. A single probe
     /// says too little.
     measures_when_unused: bool,
     last: Option<Instant>,

@@ -47,7 +47,7 @@ pub(super) struct BackhaulParts {
     pub(super) quic: ArcSwap<QuicSettings>,
     /// The bytes by which the windows of streams may still grow.
     pub(super) spare_window: Arc<Semaphore>,
-    /// The simulated distances and faults of the links to peers.
+    /// The simulated latencies and faults of the links to peers.
     pub(super) links: LinkTable,
     /// The round trip to each peer, and whether the peer is suspect.
     pub(super) proximity: Arc<Peers>,

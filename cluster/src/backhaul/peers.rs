@@ -62,7 +62,7 @@ impl Peers {
         }
     }
 
-    /// Lets no peer that is added from now on count as nearer than its region, also while that distance is not simulated yet.
+    /// Lets no peer that is added from now on count as nearer than its region, also while that latency is not simulated yet.
     pub fn assume_distances(&self) {
         self.assumes_distances.store(true, Ordering::Relaxed);
     }

@@ -40,7 +40,7 @@ pub(super) struct OwnState {
     pub(super) unreadable: bool,
     pub(super) changed: bool,
     /// Whether a change affects where requests go. In a large cluster, only such a change is pushed to all regions: the
-    /// others, such as trouble with the cluster store, happen on all nodes at once.
+    /// others, such as problems with the cluster store, happen on all nodes at once.
     pub(super) is_urgent: bool,
     pub(super) seeds: BTreeSet<NodeNumber>,
     pub(super) new_seeds: bool,

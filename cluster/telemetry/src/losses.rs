@@ -9,7 +9,7 @@ use skein_otlp::Signal;
 pub(crate) enum Loss {
     /// Too much was waiting for the collector.
     Queue,
-    /// The collector was away, too slow, or has refused it.
+    /// The collector was unreachable, too slow, or has refused it.
     Collector,
     /// The collector does not take the signal.
     Unsupported,

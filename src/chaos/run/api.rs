@@ -1,4 +1,4 @@
-//! The routes through which the dashboard runs built-in scenarios, below `/skein/v1/testbed`. The testbed's front checks
+//! The routes through which the dashboard runs built-in scenarios, below `/skein/v1/testbed`. The testbed's API proxy checks
 //! the token.
 //!
 //! A run does the same as `skein chaos run --cluster`, on a thread of the launcher. The launcher keeps the latest run,

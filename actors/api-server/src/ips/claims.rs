@@ -86,7 +86,7 @@ pub(super) async fn claim(
         )));
     }
     let trial = Trial { ports: ports.iter().copied().collect(), is_claimed: true };
-    // A server that is away must not block this. The reach of the app names it.
+    // A server that is unreachable must not block this. The reach of the app names it.
     let findings = servers::try_everywhere(state, headers, app, &[trial]).await?;
     if let Some(obstacle) = findings.obstacles.concat().first() {
         return Err(ApiError::conflict(format!("{obstacle}; {WAYS_OUT}")));

@@ -40,7 +40,7 @@ pub(super) async fn ask_others<T: DeserializeOwned + Send + 'static>(
         calls.spawn(async move {
             let answer = tokio::select! {
                 answer = forward::ask(&state, node.number, call, TIMEOUT) => answer,
-                () = forward::wait_until_dead(&state, node.number) => Err(ApiError::unavailable("it is away")),
+                () = forward::wait_until_dead(&state, node.number) => Err(ApiError::unavailable("it is unreachable")),
             };
             (node.name.clone(), answer.and_then(|answer| forward::parse_json(&answer)))
         });

@@ -176,7 +176,7 @@ impl TestCluster {
             let mut others = peers.clone();
             others.remove(&node.number);
             node.backhaul.set_peers(&others);
-            // Simulated distances between regions: with loopback round trips, the nearest node
+            // Simulated latencies between regions: with loopback round trips, the nearest node
             // would be random.
             let delay = |region| (table.simulated_rtt(node.region, region) / 2).as_micros();
             let distances = others.iter().map(|(number, peer)| {

@@ -28,7 +28,7 @@ const OPEN_FILES: u64 = 65_536;
 /// What a new process is for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Role {
-    /// Process 1 of an image, which makes the namespaces that the others join.
+    /// PID 1 of an image, which makes the namespaces that the others join.
     Reaper,
     /// The first process of the Machine's configuration.
     App,

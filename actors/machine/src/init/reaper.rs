@@ -1,4 +1,4 @@
-//! Process 1 of an image. It has the user of the app, and no descriptor but the pipes of the Machine's log, to which
+//! PID 1 of an image. It has the user of the app, and no descriptor but the pipes of the Machine's log, to which
 //! programs write by `/proc/1/fd/1`.
 //!
 //! That path also opens its memory and its program to them, so it must be no copy of machine-init. And an image may

@@ -114,7 +114,7 @@ async fn machine_cannot_read_its_nodes_files_even_as_root() {
     for config in [json!({}), as_root()] {
         let id = machine(&node, config).await;
         // Tries the path itself, the path after unmounting what covers it, and the root directory
-        // and open files of process 1.
+        // and open files of PID 1.
         let remove = format!("umount {dir}; unshare --user --map-root-user --mount umount {dir}");
         let read = format!("cat {dir}/* /proc/1/root{dir}/operator.token /proc/1/fd/*{dir}/operator.token");
         let output = run(&node, id, &format!("{remove}; {read}")).await;

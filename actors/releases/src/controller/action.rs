@@ -23,7 +23,7 @@ pub(crate) enum Subject {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Action {
     Chore(Chore),
-    /// Gives the processes of an app the secrets that changed while the node was away.
+    /// Gives the processes of an app the secrets that changed while the node was unreachable.
     Restart(DueRestart, Vec<Chore>),
     Repair {
         app: AppId,
@@ -62,7 +62,7 @@ impl fmt::Display for Action {
             Self::Chore(Chore::RemoveFiles(id)) => write!(f, "remove the files of volume {id}"),
             Self::Chore(Chore::Sweep) => write!(f, "remove old snapshots and copies"),
             Self::Restart(..) => write!(f, "give Machines their secrets"),
-            Self::Repair { number, .. } => write!(f, "bring Machines in line with release v{number}"),
+            Self::Repair { number, .. } => write!(f, "reconcile Machines with release v{number}"),
             Self::Report { number, .. } => write!(f, "report the Machines of release v{number}"),
             Self::Adopt(_) => write!(f, "record the first release"),
             Self::Complain(_) => write!(f, "read the releases"),

@@ -111,7 +111,7 @@ impl Decision {
             Some(other) => {
                 other.record.app == app && snapshot.nodes.get(&other.node).is_some_and(|node| !node.alive)
             }
-            // It runs on no live node, and may be on one that is away.
+            // It runs on no live node, and may be on one that is unreachable.
             None => {
                 situation.uptime > GOSSIP_TIME
                     && situation.facts.nodes().any(|node| !snapshot.nodes.contains_key(&node.number))

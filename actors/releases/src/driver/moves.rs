@@ -90,7 +90,7 @@ impl<H: Host> Mover<'_, H> {
         Ok(())
     }
 
-    /// Returns whether the original Machine is left to its node, which is away.
+    /// Returns whether the original Machine is left to its node, which is unreachable.
     pub(super) async fn undo(&self) -> Result<bool, RolloutError> {
         let Self { run, moved: Move { from, to, machine, copies }, .. } = self;
         if let Some(machine) = machine {

@@ -251,7 +251,7 @@ impl<H: Host> Rollout<'_, H> {
         self.end(&run, status, Some(format!("{error}\n{outcome}"))).await
     }
 
-    /// Records the result, and which Machines their nodes have to bring in line.
+    /// Records the result, and which Machines their nodes have to reconcile.
     async fn end(
         &self,
         run: &Run<H::Fleet>,

@@ -17,7 +17,7 @@ fn condition_before(before: &Before, seen: &Seen) -> Condition {
     before.get(&seen.actual.id).unwrap_or(&seen.process).condition
 }
 
-/// `deputy` returns the step that provides a deputy for a Machine, if it can have one.
+/// `deputy` returns the step that provides a surge Machine for a Machine, if it can have one.
 pub(super) fn forward(
     before: &Before,
     inventory: &Inventory,

@@ -11,7 +11,7 @@ use crate::machine::Role;
 /// Steps that run at the same time. A stage begins when the one before it has succeeded.
 pub type Stage = Vec<Step>;
 
-/// A step that starts a process succeeds when the Machine is healthy. A step for a Machine whose node is away is
+/// A step that starts a process succeeds when the Machine is healthy. A step for a Machine whose node is unreachable is
 /// skipped, and left to that node's controller.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(tag = "step", rename_all = "snake_case")]
@@ -41,7 +41,7 @@ pub enum Step {
     Stop {
         id: MachineId,
     },
-    /// Uncordons the new Machines and the deputies that are healthy.
+    /// Uncordons the new Machines and the surge Machines that are healthy.
     Open,
     /// Stops and destroys a Machine. It can't fail the release.
     Remove {

@@ -55,7 +55,7 @@ pub(crate) struct Memory {
     pub(super) untried: BTreeSet<MachineId>,
     /// The Machines of absent nodes, and whether their nodes will change them.
     pub(super) skipped: BTreeMap<MachineId, bool>,
-    /// The nodes that were away during the last pass through the plan.
+    /// The nodes that were unreachable during the last pass through the plan.
     pub(super) away: BTreeSet<NodeName>,
 }
 

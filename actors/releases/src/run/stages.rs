@@ -222,7 +222,7 @@ impl<F: Fleet> Run<F> {
         }
     }
 
-    /// Skips a Machine whose node was away when the plan was made. The loss of another node calls for a new plan.
+    /// Skips a Machine whose node was unreachable when the plan was made. The loss of another node calls for a new plan.
     async fn unless_skipped(
         &self,
         seen: &Seen,

@@ -65,7 +65,7 @@ impl<F: Fleet> Run<F> {
         is_cordoned: bool,
     ) -> Result<(), RolloutError> {
         if role.is_temporary() {
-            // A region whose nodes drain gets no requests that a deputy could take.
+            // A region whose nodes drain gets no requests that a surge Machine could take.
             let nodes = self.fleet.nodes().await?;
             let source = self.sources.of(&wanted).ok_or(RolloutError::NoConfig(wanted.id))?;
             let Some(node) = emptiest(&nodes, &wanted.region, &source.group.config) else { return Ok(()) };

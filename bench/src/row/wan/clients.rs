@@ -1,4 +1,4 @@
-//! The clients on a long line. Each request has a connection of its own, and the first third of a time is not measured.
+//! The clients on a long path. Each request has a connection of its own, and the first third of a time is not measured.
 
 use std::net::SocketAddr;
 use std::time::Duration;

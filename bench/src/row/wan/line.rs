@@ -1,4 +1,4 @@
-//! A long line between two TUN interfaces, since not every kernel has netem. It shares no code with the simulated links
+//! A long path between two TUN interfaces, since not every kernel has netem. It shares no code with the simulated links
 //! of a testbed, and treats the packets of every program alike.
 
 use std::collections::BTreeMap;
@@ -98,7 +98,7 @@ impl Line {
         let directions = Arc::downgrade(&line.0);
         std::thread::spawn(move || {
             if let Err(error) = Self::run(&directions, &near, &far) {
-                eprintln!("the line has failed: {error}");
+                eprintln!("the path has failed: {error}");
             }
         });
         line

@@ -1,4 +1,4 @@
-//! Two network namespaces at the ends of a line: the clients and a proxy in the near one, the app in the far one.
+//! Two network namespaces at the ends of a path: the clients and a proxy in the near one, the app in the far one.
 
 use std::fs::File;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -128,11 +128,11 @@ acme.resolvers = ["127.0.0.1:9"]"#
     }
 }
 
-/// Moves this thread to a new namespace. Returns that, and the device of its end of the line.
+/// Moves this thread to a new namespace. Returns that, and the device of its end of the path.
 fn enter_new_namespace(own: IpAddr, other: IpAddr, congestion: &str) -> anyhow::Result<(File, File)> {
     unshare(CloneFlags::CLONE_NEWNET).context("make a network namespace, which needs root")?;
     let device = make_interface()?;
-    // Without the last setting, a lossy line would slow down the connections of the next measurement.
+    // Without the last setting, a lossy path would slow down the connections of the next measurement.
     let script = format!(
         "ip link set lo up; ip address add {own} dev tun0; ip link set tun0 txqueuelen 9000 up
          ip route add {other} dev tun0 congctl {congestion}; echo 1 > /proc/sys/net/ipv4/tcp_no_metrics_save"

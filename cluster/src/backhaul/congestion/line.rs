@@ -1,4 +1,4 @@
-//! Two QUIC endpoints on a line in memory. With Tokio's paused clock, results do not depend on the host's speed.
+//! Two QUIC endpoints on a path in memory. With Tokio's paused clock, results do not depend on the host's speed.
 
 use std::collections::BTreeMap;
 use std::io::{self, IoSliceMut};
@@ -20,7 +20,7 @@ use tokio::time::{Instant, Sleep};
 
 use skein_entropy::Entropy;
 
-/// What the line does in each direction.
+/// What the path does in each direction.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Shape {
     pub(super) mbit: f64,

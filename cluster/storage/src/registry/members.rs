@@ -146,7 +146,7 @@ fn successors(view: &RaftView, inputs: &MembershipInputs<'_>, nodes: &BTreeSet<I
     if others.is_empty() { view.voters.clone() } else { others.into_iter().collect() }
 }
 
-/// The task that keeps Raft's membership in line with the facts. It also controls elections and runs the [`Comparison`].
+/// The task that reconciles Raft's membership with the facts. It also controls elections and runs the [`Comparison`].
 #[derive(Clone)]
 pub(super) struct MembershipTask {
     pub(super) raft: Raft,

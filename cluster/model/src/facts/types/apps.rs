@@ -158,7 +158,7 @@ pub struct Image {
     pub used_ms: u64,
     /// The nodes that have all blobs.
     pub holders: BTreeSet<NodeNumber>,
-    /// The nodes that have Machines with this image. A node that is away stays listed.
+    /// The nodes that have Machines with this image. A node that is unreachable stays listed.
     pub users: BTreeSet<NodeNumber>,
 }
 

@@ -61,7 +61,7 @@ pub struct Release {
     pub error: Option<String>,
 }
 
-/// What the cluster remembers of a deployed Machine while its node is away.
+/// What the cluster remembers of a deployed Machine while its node is unreachable.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReleasedMachine {
     pub node: NodeNumber,
@@ -120,7 +120,7 @@ impl SecretsChange {
     }
 }
 
-/// A node has to restart the Machines of an app, because it was away when their secrets changed.
+/// A node has to restart the Machines of an app, because it was unreachable when their secrets changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DueRestart {
     pub app: AppId,

@@ -114,7 +114,7 @@ async fn candidate_with_a_shorter_log_is_told_of_the_longer_one() {
     assert!(!answer.vote_granted && answer.last_log_id.is_some(), "{answer:?}");
 }
 
-/// The restored voter and the voter that was away are a quorum, and neither has the entry.
+/// The restored voter and the voter that was unreachable are a quorum, and neither has the entry.
 #[tokio::test(flavor = "multi_thread")]
 async fn restored_voter_elects_no_node_that_lacks_what_it_has_confirmed() {
     let (mut cluster, registries) = Cluster::start(3).await;
