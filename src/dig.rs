@@ -34,7 +34,7 @@ pub(crate) enum Kind {
     /// IPv6 addresses
     #[value(name = "AAAA")]
     Aaaa,
-    /// Texts
+    /// Strings
     #[value(name = "TXT")]
     Txt,
 }

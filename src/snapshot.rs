@@ -152,7 +152,7 @@ async fn add_testbed(
     Ok(())
 }
 
-/// The members of a trace that a snapshot contains. Apps send spans, too, and their other attributes may contain
+/// The fields of a trace that a snapshot contains. Apps send spans, too, and their other attributes may contain
 /// anything.
 fn trace_shape() -> Value {
     json!({

@@ -10,7 +10,7 @@ use crate::out;
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 /// Empty if the build did not know it.
 const COMMIT: &str = env!("SKEIN_BUILD_COMMIT");
-/// A text in the binary's file whose last character is the level of optimization. It can be read without running the
+/// A string in the binary's file whose last character is the level of optimization. It can be read without running the
 /// binary, which may be for another processor.
 static OPT_LEVEL_MARK: &str = concat!("skein-opt-level=", env!("SKEIN_BUILD_OPT_LEVEL"));
 

@@ -116,7 +116,7 @@ fn new_size(text: &str) -> Result<NewSize, &'static str> {
     Ok(if text.starts_with('+') { NewSize::More(gigabytes) } else { NewSize::Total(gigabytes) })
 }
 
-/// The members of a volume that the commands print.
+/// The fields of a volume that the commands print.
 #[derive(Debug, Serialize)]
 struct VolumeRow {
     id: VolumeId,

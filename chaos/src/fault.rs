@@ -317,13 +317,13 @@ pub struct InjectJson {
     pub for_ms: Option<u64>,
 }
 
-/// Deserializes a fault from an object, or from a text such as `partition iad lhr`.
+/// Deserializes a fault from an object, or from a string such as `partition iad lhr`.
 fn object_or_text<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Fault, D::Error> {
     struct ObjectOrText;
     impl<'de> Visitor<'de> for ObjectOrText {
         type Value = Fault;
         fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-            f.write_str("a fault, as an object or a text such as \"partition iad lhr\"")
+            f.write_str("a fault, as an object or a string such as \"partition iad lhr\"")
         }
         fn visit_str<E: de::Error>(self, text: &str) -> Result<Fault, E> {
             text.parse().map_err(E::custom)

@@ -38,7 +38,7 @@ pub const FORMS: [&str; 27] = [
     "poison NODE",
 ];
 
-/// The reason why a text is not a valid fault.
+/// The reason why a string is not a valid fault.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ParseFaultError {
     /// The first word does not name a fault.

@@ -14,7 +14,7 @@ use prometheus::TextEncoder;
 use prometheus::proto::{Bucket, Counter, Gauge, Histogram, LabelPair, Metric, MetricFamily, MetricType};
 use skein_model::latency::LATENCY_BUCKETS as BUCKETS;
 
-/// The names and values of labels. A value may be any text.
+/// The names and values of labels. A value may be any string.
 pub type Labels = Vec<(&'static str, String)>;
 
 /// A histogram of durations, with the buckets [`BUCKETS`].

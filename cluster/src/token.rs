@@ -29,7 +29,7 @@ pub struct JoinTokenText {
 
 skein_model::formats! { JoinTokenText: "join token", }
 
-/// Why a text is not a valid join token.
+/// Why a string is not a valid join token.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidToken {
     /// The text does not start with the prefix of join tokens.

@@ -42,13 +42,13 @@ export const store = {
 const watchers = new Set();
 let changes = new Set();
 
-/** Calls `watcher` with the names of the changed members, at most once per drawn frame. Returns a function that ends this. */
+/** Calls `watcher` with the names of the changed fields, at most once per drawn frame. Returns a function that ends this. */
 export function watch(watcher) {
   watchers.add(watcher);
   return () => watchers.delete(watcher);
 }
 
-/** Reports that members of the store have changed. */
+/** Reports that fields of the store have changed. */
 function changed(...names) {
   if (changes.size === 0) {
     requestAnimationFrame(() => {
@@ -60,7 +60,7 @@ function changed(...names) {
   names.forEach((name) => changes.add(name));
 }
 
-/** Sets members and reports those that differ. */
+/** Sets fields and reports those that differ. */
 export function update(members) {
   const different = Object.keys(members).filter((name) => store[name] !== members[name]);
   Object.assign(store, members);

@@ -1,4 +1,4 @@
-//! Removes secrets from texts that apps have written, such as log lines.
+//! Removes secrets from strings that apps have written, such as log lines.
 //!
 //! Known values are found exactly: those of secrets and environment variables. Other secrets are recognized by their
 //! form, or by the name before them.
@@ -16,7 +16,7 @@ const REMOVED: &str = "[removed]";
 const MIN_SECRET: usize = 4;
 /// The minimum length for environment variables, whose values are often ordinary words and port numbers.
 const MIN_VARIABLE: usize = 8;
-/// Members with text for people. Known values are removed only there, because the name of an app can equal one.
+/// Fields with text for people. Known values are removed only there, because the name of an app can equal one.
 const TEXTS: [&str; 7] = ["error", "lines", "message", "output", "path", "to", "why"];
 
 /// Forms of secrets, and what replaces them.
@@ -73,7 +73,7 @@ impl SecretFilter {
         }
     }
 
-    /// Removes secrets from all texts in a value.
+    /// Removes secrets from all strings in a value.
     pub fn apply(&self, value: &mut Value) {
         self.apply_to(value, false);
     }

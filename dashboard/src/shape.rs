@@ -1,10 +1,10 @@
-//! Selects members of JSON values. Of responses that can contain secrets, a snapshot has only the members that are
-//! listed here, so a new member of the API cannot reveal a secret. Requests, their explanations and the rows of the
+//! Selects fields of JSON values. Of responses that can contain secrets, a snapshot has only the fields that are
+//! listed here, so a new field of the API cannot reveal a secret. Requests, their explanations and the rows of the
 //! dashboard are complete.
 
 use serde_json::{Value, json};
 
-/// Keeps the members of `value` that `shape` has, at every depth. The shape of a list is that of its items, and `null`
+/// Keeps the fields of `value` that `shape` has, at every depth. The shape of a list is that of its items, and `null`
 /// is the shape of a string, a number or a Boolean.
 pub fn select(value: Value, shape: &Value) -> Value {
     match (value, shape) {

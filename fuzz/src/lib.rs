@@ -97,7 +97,7 @@ fn assert_round_trip(config: &AppConfig, length: usize) {
     }
 }
 
-/// A `fly-replay` header is either an error or an instruction with a target, whose texts are not longer than
+/// A `fly-replay` header is either an error or an instruction with a target, whose strings are not longer than
 /// the header.
 ///
 /// # Panics
@@ -114,7 +114,7 @@ pub fn fly_replay(bytes: &[u8]) {
 }
 
 /// A body of type `application/vnd.fly.replay+json` is either an error or an instruction with a target, whose
-/// texts are not longer than the body. The instruction never changes headers that the proxy itself sets.
+/// strings are not longer than the body. The instruction never changes headers that the proxy itself sets.
 ///
 /// # Panics
 /// The property does not hold.
@@ -340,7 +340,7 @@ pub fn record(bytes: &[u8]) {
     }
 }
 
-/// A text parses as a join token or as a short error. A printed token parses to the same token.
+/// A string parses as a join token or as a short error. A printed token parses to the same token.
 ///
 /// # Panics
 /// The property does not hold.

@@ -1,6 +1,6 @@
 //! What the command line and its helper on a server say to each other, as lines of JSON.
 //!
-//! During an upgrade the helper is of a later version, so requests and answers may only gain optional members.
+//! During an upgrade the helper is of a later version, so requests and answers may only gain optional fields.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -26,7 +26,7 @@ pub(super) const HEADING: &str = "# Written by `skein server`. After a change, r
 /// The port of the API without TLS, on loopback.
 pub(super) const LOCAL_API_PORT: u16 = 4280;
 
-/// Each answer is a `Result` with a text as its error.
+/// Each answer is a `Result` with a string as its error.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Request {
     /// The answer is the server's [`Member`], if it has one.
@@ -34,7 +34,7 @@ pub(super) enum Request {
     /// The answer is the server's clock, in milliseconds since 1970.
     Clock,
     /// Checks that Machines can run. Opens the ports until the next change, and answers probes at those of UDP. From
-    /// version 0.4.0 on, it has the last two members, and the answer lists the `probes` that the server does not reach.
+    /// version 0.4.0 on, it has the last two fields, and the answer lists the `probes` that the server does not reach.
     Listen {
         tcp: Vec<u16>,
         udp: Vec<SocketAddr>,

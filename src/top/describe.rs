@@ -4,7 +4,7 @@ use serde_json::Value;
 
 use crate::printable::single_line;
 
-/// The lines of a value in the manner of YAML. Empty members are left out.
+/// The lines of a value in the manner of YAML. Empty fields are left out.
 pub(super) fn lines(value: &Value) -> Vec<String> {
     let mut lines = Vec::new();
     add(&mut lines, 0, value);

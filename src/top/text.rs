@@ -2,12 +2,12 @@
 
 use ratatui::text::Span;
 
-/// The number of terminal cells that a text covers.
+/// The number of terminal cells that a string covers.
 pub(super) fn width(text: &str) -> usize {
     Span::raw(text).width()
 }
 
-/// The beginning of a text that fits in `cells`, with `…` at its end if something is missing.
+/// The beginning of a string that fits in `cells`, with `…` at its end if something is missing.
 pub(super) fn shorten(text: &str, cells: usize) -> String {
     if width(text) <= cells {
         return text.to_owned();
@@ -16,7 +16,7 @@ pub(super) fn shorten(text: &str, cells: usize) -> String {
     if cells == 0 { String::new() } else { format!("{beginning}…") }
 }
 
-/// The number of bytes at the beginning of a text that fit in `cells`.
+/// The number of bytes at the beginning of a string that fit in `cells`.
 fn fitting_length(text: &str, cells: usize) -> usize {
     let mut used = 0;
     let mut characters = text.char_indices();

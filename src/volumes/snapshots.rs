@@ -29,7 +29,7 @@ pub(crate) enum SnapshotsCommand {
     },
 }
 
-/// The members of a snapshot that the commands print.
+/// The fields of a snapshot that the commands print.
 #[derive(Debug, Serialize)]
 struct SnapshotRow {
     id: SnapshotId,

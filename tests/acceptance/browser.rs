@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use crate::support::process::{ChildGuard, program};
 use crate::support::{TIMEOUT, eventually};
 
-/// The member of a reference to an element.
+/// The field of a reference to an element.
 const ELEMENT: &str = "element-6066-11e4-a52e-4f735466cecf";
 /// Options of Chromium: no window, and no connections except those of the page.
 const OPTIONS: [&str; 9] = [

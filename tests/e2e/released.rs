@@ -15,7 +15,7 @@ use crate::support::node::Node;
 use crate::support::process::run;
 use crate::support::{TIMEOUT, env, eventually};
 
-/// Members that change while a node runs.
+/// Fields that change while a node runs.
 const VOLATILE: [&str; 6] = ["endpoint", "events", "resume_ms", "start_ms", "status", "updated_at"];
 /// The name of the fact with what the Machine of the app `notes` reads.
 const NOTES: &str = "secret and file of notes";
@@ -77,8 +77,8 @@ fn remove_volatile(value: &mut Value) {
     }
 }
 
-/// Returns the differences between the answers of an earlier version and those of this version. New members
-/// are not a difference, and neither are unset members that this version omits.
+/// Returns the differences between the answers of an earlier version and those of this version. New fields
+/// are not a difference, and neither are unset fields that this version omits.
 fn differences(path: &str, stored: &Value, current: &Value) -> Vec<String> {
     match (stored, current) {
         (Value::Object(stored), Value::Object(current)) => stored

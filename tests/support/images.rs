@@ -138,7 +138,7 @@ impl Layout {
         descriptor
     }
 
-    /// Adds an image, and returns its manifest. `process` has the members of its `config`, and can name its
+    /// Adds an image, and returns its manifest. `process` has the fields of its `config`, and can name its
     /// `architecture`. With `gzip` there, the layers are compressed.
     pub(crate) fn add(&mut self, tag: &str, process: Value, layers: &[&[u8]]) -> Value {
         let architecture = process["architecture"].as_str().unwrap_or(own_architecture());

@@ -1,7 +1,7 @@
 //! JSON bodies of requests and responses, and query parameters. The content type of a request does not matter.
 //!
 //! Clients of the Machines API rely on two conventions of Go's JSON package: `null` in a request counts as absent, and
-//! members without a value are left out of responses.
+//! fields without a value are left out of responses.
 
 pub(crate) mod complete;
 
@@ -20,7 +20,7 @@ use super::error::ApiError;
 /// The content type of every JSON response.
 const JSON: HeaderValue = HeaderValue::from_static("application/json; charset=utf-8");
 
-/// A JSON response of the Machines API, without members that are `null` or an empty object.
+/// A JSON response of the Machines API, without fields that are `null` or an empty object.
 pub(crate) fn json(status: StatusCode, value: &impl Serialize) -> Response {
     without_unset(status, serde_json::to_value(value))
 }
@@ -35,7 +35,7 @@ fn without_unset(status: StatusCode, value: serde_json::Result<Value>) -> Respon
     json_response(status, value.and_then(|value| serde_json::to_vec(&value)))
 }
 
-/// Removes members for which `is_unset` returns `true`, at every depth.
+/// Removes fields for which `is_unset` returns `true`, at every depth.
 fn remove_unset(value: &mut Value, is_unset: fn(&Value) -> bool) {
     match value {
         Value::Object(members) => {
@@ -76,7 +76,7 @@ pub(crate) fn no_content() -> Response {
     StatusCode::NO_CONTENT.into_response()
 }
 
-/// A JSON body. An empty body and the body `null` count as `{}`, and a member with the value `null` as absent.
+/// A JSON body. An empty body and the body `null` count as `{}`, and a field with the value `null` as absent.
 #[derive(Debug)]
 pub(crate) struct JsonBody<T>(pub(crate) T);
 
@@ -87,7 +87,7 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for JsonBody<T> {
     }
 }
 
-/// A JSON body with a map in which `null` is a value. Only members of the body itself count as absent with `null`.
+/// A JSON body with a map in which `null` is a value. Only fields of the body itself count as absent with `null`.
 #[derive(Debug)]
 pub(crate) struct JsonBodyWithNull<T>(pub(crate) T);
 

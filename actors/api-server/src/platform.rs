@@ -36,7 +36,7 @@ pub(super) fn routes() -> Vec<Route> {
     supported.into_iter().chain(NOT_SUPPORTED.map(|path| any(path, Access::Machine, not_supported))).collect()
 }
 
-/// The list of regions. The members exist in lower case, as the platform documents them, and capitalized, as the first
+/// The list of regions. The fields exist in lower case, as the platform documents them, and capitalized, as the first
 /// version of Skein sent them.
 #[derive(Debug, Serialize)]
 struct RegionList {

@@ -48,7 +48,7 @@ struct PolicyJson {
     updated_at: String,
 }
 
-// An unknown member could be a misspelled restriction, so it is refused.
+// An unknown field could be a misspelled restriction, so it is refused.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 struct SelectorJson {

@@ -211,7 +211,7 @@ async fn set(
     Ok(json(StatusCode::CREATED, &body_json))
 }
 
-/// The response to a removal. Older clients read the capitalized member.
+/// The response to a removal. Older clients read the capitalized field.
 pub(super) fn removal_response(state: &ApiState) -> Response {
     let version = state.node().registry.applied();
     ok(&serde_json::json!({ "version": version, "Version": version }))

@@ -317,7 +317,7 @@ mod tests {
     #[test]
     fn requests_of_flyctl_are_accepted_and_raw_volumes_are_refused() {
         let check = |fstype: serde_json::Value| {
-            // The members that flyctl sends with each request.
+            // The fields that flyctl sends with each request.
             let body: CreateVolume = serde_json::from_value(serde_json::json!({
                 "name": "data", "region": "iad", "size_gb": 1, "encrypted": true, "require_unique_zone": true,
                 "unique_zone_app_wide": false, "compute": {"cpus": 1}, "compute_image": "nginx", "fstype": fstype,

@@ -7,7 +7,7 @@ use skein_images::ImageError;
 use skein_machine::MachineError;
 use skein_storage::registry::ProposeError;
 
-/// Each text names the next step. Nodes send these errors to each other.
+/// Each message names the next step. Nodes send these errors to each other.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum BackupError {
     /// The request is wrong, or does not fit the cluster.

@@ -44,7 +44,7 @@ pub(crate) fn bucket(store: &BackupStore, name: &str, patience: Patience) -> Res
         return Err(unusable("it needs credentials: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"));
     };
     let region = store.region.as_deref().unwrap_or("us-east-1");
-    // The library panics at texts that can't be part of a header or a URL.
+    // The library panics at strings that can't be part of a header or a URL.
     let is_word = |text: &str, others: &str| {
         !text.is_empty() && text.chars().all(|c| c.is_ascii_alphanumeric() || others.contains(c))
     };

@@ -17,7 +17,7 @@ pub enum QueryType {
     A,
     /// IPv6 addresses.
     Aaaa,
-    /// Texts (TXT records).
+    /// Strings (TXT records).
     Txt,
 }
 
@@ -25,7 +25,7 @@ pub enum QueryType {
 pub struct QueryResult {
     /// The response code as `dig` writes it, for example `NXDOMAIN`.
     pub code: String,
-    /// The addresses or texts, one for each record.
+    /// The addresses or strings, one for each record.
     pub answers: Vec<String>,
 }
 

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use skein_model::facts::Refusal;
 use skein_storage::registry::ProposeError;
 
-/// The texts are for users. Nodes send these errors to each other.
+/// The messages are for users. Nodes send these errors to each other.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum ImageError {
     #[error("{0}")]

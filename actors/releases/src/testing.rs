@@ -33,7 +33,7 @@ pub(crate) fn add_event(
     machine.state = state;
 }
 
-/// A deploy of one group, which mounts `volume` unless that is empty. `more` has further members of the request.
+/// A deploy of one group, which mounts `volume` unless that is empty. `more` has further fields of the request.
 pub(crate) fn deploy(group: &str, volume: &str, more: Value) -> Value {
     let mounts =
         Vec::from_iter((!volume.is_empty()).then(|| json!({"source": volume, "destination": "/data"})));

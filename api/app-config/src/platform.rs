@@ -76,7 +76,7 @@ fn check_region(code: &str) -> Option<Finding> {
     }
 }
 
-/// The first 40 characters of a text.
+/// The first 40 characters of a string.
 fn shortened(text: &str) -> String {
     match text.char_indices().nth(40) {
         Some((end, _)) => format!("{}…", &text[..end]),

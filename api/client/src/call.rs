@@ -20,7 +20,7 @@ macro_rules! path {
     };
 }
 
-/// Encodes a text as a single segment of a path.
+/// Encodes a string as a single segment of a path.
 pub fn escape(text: &dyn Display) -> String {
     const ENCODED: &AsciiSet =
         &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~').remove(b':');
@@ -48,7 +48,7 @@ impl<T> Call<T> {
         &self.exchange.call.path
     }
 
-    /// Returns the response as it is, with the members that this version does not know.
+    /// Returns the response as it is, with the fields that this version does not know.
     pub fn untyped(self) -> Call<Value> {
         self.exchange.json()
     }

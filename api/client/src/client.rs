@@ -215,7 +215,7 @@ impl Client {
 }
 
 pub(crate) fn json(body: &impl Serialize) -> Vec<u8> {
-    serde_json::to_vec(body).expect("invariant: the maps in requests have texts as keys")
+    serde_json::to_vec(body).expect("invariant: the maps in requests have strings as keys")
 }
 
 async fn collect(response: Response<Incoming>) -> Result<Response<Bytes>, TransportError> {

@@ -1,4 +1,4 @@
-//! The errors of calls, and their texts.
+//! The errors of calls, and their messages.
 
 use std::error::Error;
 use std::fmt;

@@ -1,6 +1,6 @@
 //! The calls of the Machines API, below `/v1`.
 //!
-//! The id of a Machine can be any text, because the API gives the error for a malformed one.
+//! The id of a Machine can be any string, because the API gives the error for a malformed one.
 
 use std::fmt::{self, Display};
 use std::net::IpAddr;

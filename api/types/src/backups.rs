@@ -102,7 +102,7 @@ pub struct BackupJson {
     pub warning: Option<String>,
 }
 
-/// The members are those of [`RestoreBackup`].
+/// The fields are those of [`RestoreBackup`].
 #[derive(Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct VerifyBackup {
@@ -159,7 +159,7 @@ pub struct RestoredJson {
     pub volumes: usize,
     /// What the operator has to do or know.
     pub notes: Vec<String>,
-    /// This and the following members are only for a restore of some volumes.
+    /// This and the following fields are only for a restore of some volumes.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub copies: Vec<RestoredVolumeJson>,
     /// The releases with which the client replaces the deployed Machines that were lost.

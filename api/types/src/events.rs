@@ -16,7 +16,7 @@ use crate::activity::{RequestSummary, Sums};
 /// Rows by key. `null` means a row that no longer exists.
 pub type Rows<K, V> = BTreeMap<K, Option<V>>;
 
-/// A message of the stream. Members without content are left out.
+/// A message of the stream. Fields without content are left out.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct EventJson {

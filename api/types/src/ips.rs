@@ -6,7 +6,7 @@ use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use skein_model::{NetworkName, NodeName, OrgSlug};
 
-/// The request for an address. Empty members take their defaults.
+/// The request for an address. Empty fields take their defaults.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct AllocateIp {

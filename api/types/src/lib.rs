@@ -309,7 +309,7 @@ pub struct OrgJson {
     pub id: String,
 }
 
-/// An API token. The member `token` is only present in the response to the request that creates the token.
+/// An API token. The field `token` is only present in the response to the request that creates the token.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TokenJson {
     /// The token's public id.
@@ -357,7 +357,7 @@ pub struct ReplaySources {
     pub slugs: Vec<OrgSlug>,
 }
 
-/// The request that creates an API token. Unknown members are refused: a misspelled `read_only` would create a
+/// The request that creates an API token. Unknown fields are refused: a misspelled `read_only` would create a
 /// token that can write.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
@@ -421,7 +421,7 @@ pub struct LinksJson {
     pub rules: Vec<LinkJson>,
 }
 
-/// The faults of the link to one peer. Unknown members are refused: a misspelled fault would do nothing.
+/// The faults of the link to one peer. Unknown fields are refused: a misspelled fault would do nothing.
 // According to serde's documentation, `deny_unknown_fields` cannot be combined with `flatten`. It works when the
 // flattened field is a struct, and a test checks that.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]

@@ -97,7 +97,7 @@ pub struct ExecResponse {
     pub exit_signal: i32,
     pub stdout: String,
     pub stderr: String,
-    /// Whether `stdout` is only the beginning of the output. This member and the next are extensions of Skein.
+    /// Whether `stdout` is only the beginning of the output. This field and the next are extensions of Skein.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub stdout_truncated: bool,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]

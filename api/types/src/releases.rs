@@ -127,7 +127,7 @@ pub enum Change {
         regions: Vec<String>,
         max_per_region: Option<u32>,
     },
-    /// The members of `guest` that are set, for one group or for all.
+    /// The fields of `guest` that are set, for one group or for all.
     Size {
         group: Option<ProcessGroup>,
         guest: Guest,
@@ -155,7 +155,7 @@ pub enum Change {
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 pub struct Deployment {
     pub groups: Groups,
-    /// Each group gets a Machine for each entry. An empty text is any region.
+    /// Each group gets a Machine for each entry. An empty string is any region.
     pub regions: Vec<String>,
     /// Whether `regions` apply only to groups without Machines.
     pub is_default_region: bool,

@@ -54,7 +54,7 @@ pub struct SpanJson {
 }
 
 impl SpanJson {
-    /// The value of an attribute, if that is a text.
+    /// The value of an attribute, if that is a string.
     pub fn text(&self, key: &str) -> Option<&str> {
         self.attributes.get(key)?.as_str()
     }

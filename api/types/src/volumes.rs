@@ -7,7 +7,7 @@ use skein_model::{MachineId, NodeName, RegionCode, SnapshotId, VolumeId, VolumeN
 
 pub const VOLUME_COPY_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
 
-/// A volume. The members that depend on its node are absent after that node was removed.
+/// A volume. The fields that depend on its node are absent after that node was removed.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct VolumeJson {
     pub id: VolumeId,
@@ -61,6 +61,6 @@ pub struct VolumeSnapshotJson {
     pub size: u64,
     pub volume_size: u64,
     pub retention_days: u32,
-    /// Clients expect this member. There are no digests.
+    /// Clients expect this field. There are no digests.
     pub digest: String,
 }

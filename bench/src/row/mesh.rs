@@ -45,7 +45,7 @@ impl Sender {
     }
 }
 
-/// Starts a Machine, and returns this member of its description.
+/// Starts a Machine, and returns this field of its description.
 fn run_machine(cluster: &Cluster, region: &str, command: &[&str], member: &str) -> anyhow::Result<String> {
     let run = ["machine", "run", "-a", "bulk", "--region", region, "--json", "--"];
     let machine: Value = serde_json::from_str(&cluster.skein(&[&run[..], command].concat())?)?;

@@ -126,7 +126,7 @@ pub struct Counts {
     pub ended_at: Micros,
 }
 
-/// How often each incident occurred, by `(kind, cause)`. The cause is a short text that says why it happened. The kind
+/// How often each incident occurred, by `(kind, cause)`. The cause is a short string that says why it happened. The kind
 /// is one of:
 /// - the error code of a failed request;
 /// - `"no app"`, for a request whose app the edge did not find;

@@ -74,7 +74,7 @@ pub(super) fn lanes(axis: Axis<'_>) -> Markup {
                 @for (row, ((from, to), text, is_command)) in rows.into_iter().enumerate() {
                     @let top = row as f64 * LANE;
                     rect.lane.command[is_command] x=(number(from)) y=(number(top + 2.0)) width=(number(to - from)) height=(LANE - 4.0) rx="3" {}
-                    // A text that begins near the right edge would not fit.
+                    // A label that begins near the right edge would not fit.
                     @let (x, anchor) = if from < WIDTH * 0.6 { (from + 7.0, "start") } else { (to - 7.0, "end") };
                     text.name x=(number(x)) y=(number(top + 15.0)) text-anchor=(anchor) { (text) }
                 }

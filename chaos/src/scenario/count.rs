@@ -1,4 +1,4 @@
-//! `[[expect.count]]`: how much a counter of the nodes may rise, or how often they may log a text.
+//! `[[expect.count]]`: how much a counter of the nodes may rise, or how often they may log a string.
 
 use std::fmt;
 

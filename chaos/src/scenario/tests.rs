@@ -78,7 +78,7 @@ fn unknown_name_is_reported_with_its_line_and_the_nearest_one() {
 #[test]
 fn wrong_value_is_reported_with_an_example() {
     for (rest, words) in [
-        ("[[load]]\nrate = 100\n", "text in quotes"),
+        ("[[load]]\nrate = 100\n", "string in quotes"),
         ("[[load]]\nrate = \"fast\"\n", "100/s"),
         ("[[load]]\nrate = \"99999/s\"\n", "10000/s"),
         ("[[load]]\nrate = \"1/s\"\npath = \"cart\"\n", "/cart?id=1"),

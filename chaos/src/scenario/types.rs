@@ -149,7 +149,7 @@ pub struct Load {
     pub path: String,
     pub headers: BTreeMap<String, String>,
     pub body: String,
-    /// A text that the body of a successful answer has to contain. Empty if any body is accepted.
+    /// A string that the body of a successful answer has to contain. Empty if any body is accepted.
     pub answer_contains: String,
     /// The statuses that count as a success. Empty means all below 400.
     pub statuses: Vec<u16>,

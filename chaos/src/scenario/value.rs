@@ -15,12 +15,12 @@ const LONGEST: Duration = Duration::from_secs(24 * 3_600);
 
 pub(super) fn text(value: &Node) -> Result<String, String> {
     let Value::String(text) = &value.value else {
-        return Err(format!("is {}, and a text in quotes is needed", kind(value)));
+        return Err(format!("is {}, and a string in quotes is needed", kind(value)));
     };
     Ok(text.clone())
 }
 
-/// A text on one line that is not empty.
+/// A string on one line that is not empty.
 pub(super) fn sentence(value: &Node) -> Result<String, String> {
     let text = text(value)?;
     match text.trim() {
@@ -30,12 +30,12 @@ pub(super) fn sentence(value: &Node) -> Result<String, String> {
     }
 }
 
-/// A text that `T` can parse.
+/// A string that `T` can parse.
 pub(super) fn parsed<T: FromStr<Err: Display>>(value: &Node) -> Result<T, String> {
     text(value)?.parse().map_err(|error: T::Err| error.to_string())
 }
 
-/// A text that is one of `words`.
+/// A string that is one of `words`.
 pub(super) fn one_of(value: &Node, words: &[&str]) -> Result<String, String> {
     let text = text(value)?;
     if words.contains(&text.as_str()) {
@@ -123,7 +123,7 @@ pub(super) fn texts(value: &Node) -> Result<BTreeMap<String, String>, String> {
 
 fn kind(value: &Node) -> &'static str {
     match &value.value {
-        Value::String(_) => "a text",
+        Value::String(_) => "a string",
         Value::Integer(_) | Value::Float(_) => "a number",
         Value::Bool(_) => "true or false",
         Value::Date(_) => "a date",

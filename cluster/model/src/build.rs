@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 /// The newest format level among the binaries that publish only their version.
 const LAST_UNSTATED_LEVEL: u32 = 3;
 
-/// Each member is absent if it is not known.
+/// Each field is absent if it is not known.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Build {
     pub version: Option<String>,

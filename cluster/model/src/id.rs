@@ -14,7 +14,7 @@ use ulid::Ulid;
 
 use crate::region::RegionCode;
 
-/// Why a text is not a valid name or id. The caller of the API or command caused the error.
+/// Why a string is not a valid name or id. The caller of the API or command caused the error.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{kind} {value:?} is not valid: {rule}")]
 pub struct InvalidId {
@@ -184,7 +184,7 @@ fn is_folder_name(text: &str) -> bool {
     (8..=40).contains(&text.len()) && text.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit())
 }
 
-/// Text from the wall clock (milliseconds since the Unix epoch) and random bits. Newer texts sort after older
+/// Text from the wall clock (milliseconds since the Unix epoch) and random bits. Newer strings sort after older
 /// ones.
 fn folder_name(unix_ms: u64, rng: &mut impl crate::Random) -> String {
     let random = (u128::from(rng.next_u64()) << 64) | u128::from(rng.next_u64());

@@ -17,7 +17,7 @@ use crate::region::RegionCode;
 pub enum GossipKey {
     /// `node`: a [`NodeRecord`].
     Node,
-    /// `trouble`: a text that says why the node cannot follow the cluster store or update its cluster view. Present only
+    /// `trouble`: a string that says why the node cannot follow the cluster store or update its cluster view. Present only
     /// while the problem lasts.
     Trouble,
     /// `edge`: a [`crate::edges::EdgeReport`], from format level 3.

@@ -13,7 +13,7 @@ const MAX_DELAY_MS: u64 = 3600 * 1000;
 
 /// All faults inside one node. The default has none.
 ///
-/// Newer members are left out while they are unused, because a node of an earlier version refuses unknown members.
+/// Newer fields are left out while they are unused, because a node of an earlier version refuses unknown fields.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct NodeFaults {

@@ -32,7 +32,7 @@ impl RegionCode {
     }
 }
 
-/// Why a text is not a region code.
+/// Why a string is not a region code.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("region {0:?} is not valid: use 2 to 8 lower-case letters or digits, for example iad")]
 pub struct InvalidRegion(pub String);
@@ -203,7 +203,7 @@ impl Regions {
             return Ok(region);
         }
         let name = text.to_lowercase();
-        // Limits the time for the comparison. Codes are short, so the rest of a long text cannot match.
+        // Limits the time for the comparison. Codes are short, so the rest of a long string cannot match.
         let spelling: String = text.chars().take(64).flat_map(char::to_lowercase).collect();
         let place = places::find(text)
             .map(|(_, _, latitude, longitude, _)| Place { latitude: *latitude, longitude: *longitude });

@@ -122,7 +122,7 @@ impl GossipView {
         self.nodes.get(&number).is_some_and(|known| known.new_since.is_some())
     }
 
-    /// Reads chitchat's state. This runs under chitchat's lock, so it only copies texts.
+    /// Reads chitchat's state. This runs under chitchat's lock, so it only copies strings.
     pub(super) fn read(&mut self, chitchat: &Chitchat, counters: &Counters) -> Vec<Observation> {
         self.invalid_ids.retain(|id| chitchat.node_state(id).is_some());
         let mut generations: BTreeMap<NodeNumber, Vec<(&ChitchatId, &NodeState)>> = BTreeMap::new();

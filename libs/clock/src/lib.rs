@@ -70,7 +70,7 @@ pub fn rfc3339(unix_ms: u64) -> String {
         .unwrap_or_else(|| "9999-12-31T23:59:59Z".into())
 }
 
-/// Returns the sort key of a time from [`rfc3339`]. Compared as complete texts, `1.5Z` would come
+/// Returns the sort key of a time from [`rfc3339`]. Compared as complete strings, `1.5Z` would come
 /// after `1.52Z`.
 pub fn sort_key(time: &str) -> &str {
     time.trim_end_matches('Z')

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct GoDuration(pub Duration);
 
-/// A text that is not a duration in the syntax of Go.
+/// A string that is not a duration in the syntax of Go.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0:?} is not a duration; write for example \"15s\", \"1m30s\" or \"500ms\"")]
 pub struct InvalidDuration(pub String);

@@ -57,7 +57,7 @@ pub fn preset(name: &str) -> Option<Preset> {
     presets().find(|preset| preset.name == name)
 }
 
-/// The megabytes of a text such as `512` or `1gb`.
+/// The megabytes of a string such as `512` or `1gb`.
 pub fn memory_mb(text: &str) -> Option<u32> {
     amount(text, 1024, 2).filter(|size| *size <= f64::from(u32::MAX)).map(|size| size as u32)
 }
@@ -71,7 +71,7 @@ pub(crate) fn amount(text: &str, kilo: u32, power: i32) -> Option<f64> {
     }
 }
 
-/// The number of bytes that a text such as `512mb`, `1.5 GiB` or `7b` names. `kilo` is the number of bytes in a
+/// The number of bytes that a string such as `512mb`, `1.5 GiB` or `7b` names. `kilo` is the number of bytes in a
 /// kilobyte.
 fn bytes(text: &str, kilo: u32) -> Option<f64> {
     let (number, unit) = match text.split_once(' ') {

@@ -1,4 +1,4 @@
-//! The three formats. Each parser turns a text into a [`Node`](crate::tree::Node) and reports what it cannot
+//! The three formats. Each parser turns a document into a [`Node`](crate::tree::Node) and reports what it cannot
 //! read.
 
 pub(crate) mod json;

@@ -63,7 +63,7 @@ impl Value {
     }
 }
 
-/// The first 40 characters of a text, for a message.
+/// The first 40 characters of a string, for a message.
 pub(crate) fn short(text: &str) -> String {
     match text.char_indices().nth(40) {
         Some((end, _)) => format!("{}…", &text[..end]),

@@ -1,7 +1,7 @@
 //! Packs a tree into a stream of bytes, and unpacks it, with everything that a [copy](crate::copy()) keeps.
 //!
 //! The stream follows the walk through the tree, and has names but no paths. So a tree can have any depth, and no
-//! stream can name a place outside its directory. Numbers have eight bytes, most significant first, and a text has its
+//! stream can name a place outside its directory. Numbers have eight bytes, most significant first, and a string has its
 //! length before it. After [`MAGIC`], each record begins with its kind:
 //!
 //! | kind | followed by |

@@ -4,7 +4,7 @@
 /// As deep as `prost` decodes.
 const MAX_DEPTH: usize = 100;
 
-/// Whether a Protobuf message may have more than `limit` fields with a length, at any depth. Without the schema, a text
+/// Whether a Protobuf message may have more than `limit` fields with a length, at any depth. Without the schema, a string
 /// that looks like a message counts as one.
 pub(crate) fn protobuf_exceeds(message: &[u8], limit: usize) -> bool {
     let mut count = 0;

@@ -1,4 +1,4 @@
-//! Responses of `/skein/v1`, which keep all members, also with the value `null`.
+//! Responses of `/skein/v1`, which keep all fields, also with the value `null`.
 
 use axum::http::StatusCode;
 use axum::response::Response;

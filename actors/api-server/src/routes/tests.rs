@@ -231,11 +231,11 @@ impl TestNode {
             _ => "",
         };
         let body = match route.path {
-            // These refuse unknown members.
+            // These refuse unknown fields.
             "/skein/v1/tokens" => json!({ "org": "shop" }),
             "/skein/v1/orgs/{org}/wireguard_peers" => json!({ "name": "laptop", "public_key": "" }),
             "/skein/v1/apps/{app}/egress_ips" | "/skein/v1/join_tokens" => json!({}),
-            // A body with every member that a handler parses before it looks up the resource.
+            // A body with every field that a handler parses before it looks up the resource.
             _ => json!({
                 "org": "shop", "org_slug": "shop", "app": "kiosk", "name": "laptop", "public_key": "", "slugs": [],
                 "allowAllCrossNetworkReplays": false,

@@ -61,7 +61,7 @@ pub(super) async fn faults(State(state): State<ApiState>) -> Response {
     ok(&state.node().faults.current())
 }
 
-/// Replaces all faults that are injected into this node itself. A missing member means no fault.
+/// Replaces all faults that are injected into this node itself. A missing field means no fault.
 pub(super) async fn set_faults(
     State(state): State<ApiState>,
     JsonBody(faults): JsonBody<NodeFaults>,

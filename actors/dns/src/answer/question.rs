@@ -50,7 +50,7 @@ pub enum Data {
     A(Ipv4Addr),
     /// An IPv6 address.
     Aaaa(Ipv6Addr),
-    /// A text, which is sent as the character strings that [`strings`] returns.
+    /// A string, which is sent as the character strings that [`strings`] returns.
     Txt(String),
     /// The name of a name server of the zone, without the final dot.
     Ns(String),
@@ -103,7 +103,7 @@ impl Answer {
     }
 }
 
-/// Splits a text into the character strings of a TXT record. Joined without a separator, they give the text
+/// Splits a string into the character strings of a TXT record. Joined without a separator, they give the text
 /// again.
 pub fn strings(text: &str) -> impl Iterator<Item = &[u8]> {
     text.as_bytes().chunks(MAX_STRING)

@@ -32,7 +32,7 @@ pub fn check_config(config: &MachineConfig) -> Result<(), InvalidConfig> {
     check_and_set_defaults(&mut config.clone())
 }
 
-/// Checks a configuration, and sets the defaults that depend on other members: the image, and `autostart` of
+/// Checks a configuration, and sets the defaults that depend on other fields: the image, and `autostart` of
 /// each service.
 pub fn check_and_set_defaults(config: &mut MachineConfig) -> Result<(), InvalidConfig> {
     // A client may send back the image that an earlier call has chosen.

@@ -56,7 +56,7 @@ pub struct StateChange {
     pub kind: &'static str,
     pub state: MachineState,
     pub source: Source,
-    /// The member `request` of the event.
+    /// The field `request` of the event.
     pub request: Option<Value>,
 }
 

@@ -28,7 +28,7 @@ pub(super) struct ExitContext {
     pub(super) restarts: u32,
 }
 
-/// The member `request` of an exit event in the Machines API.
+/// The field `request` of an exit event in the Machines API.
 pub(super) fn exit_event(exit: Option<Exit>, last_output: &str, context: ExitContext) -> Value {
     let ExitContext { requested_stop, restarting, restarts } = context;
     let failed = exit.is_none_or(|exit| !exit.is_success() && !requested_stop);

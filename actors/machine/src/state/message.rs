@@ -44,7 +44,7 @@ pub(crate) enum Message {
         status: Status,
         output: String,
     },
-    /// Adds an event that does not change the state, with the member `request` of the event.
+    /// Adds an event that does not change the state, with the field `request` of the event.
     Event(&'static str, Value),
     /// A write to the store has ended.
     Saved(Result<(), String>),

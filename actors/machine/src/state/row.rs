@@ -31,7 +31,7 @@ impl Adoptable {
     }
 }
 
-/// A row. Its fields are those of the first version, and `privileged`. Members without a binary form are
+/// A row. Its fields are those of the first version, and `privileged`. Fields without a binary form are
 /// JSON.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Row {

@@ -7,7 +7,7 @@ use skein_model::ProcessGroup;
 
 use crate::error::TargetError;
 
-/// By region. An empty text is any region.
+/// By region. An empty string is any region.
 pub(super) type Counts = BTreeMap<String, u32>;
 
 pub(super) fn counts(groups: &Groups, machines: &[Assignment]) -> BTreeMap<ProcessGroup, Counts> {

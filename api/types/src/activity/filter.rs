@@ -31,7 +31,7 @@ pub enum StatusFilter {
     None,
 }
 
-/// A text that is not a status filter.
+/// A string that is not a status filter.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("status {0:?} is not valid: write a status such as 404, a class such as 5xx, or none")]
 pub struct InvalidFilter(String);

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-/// The longest stored detail, in characters. CAs can return long texts.
+/// The longest stored detail, in characters. CAs can return long messages.
 const MAX_DETAIL: usize = 400;
 
 /// Why there is no certificate. New variants are added at the end, because stored values of older builds must

@@ -1,4 +1,4 @@
-//! Members of a configuration: its image, `files`, `statics`, `standbys` and `schedule`.
+//! Fields of a configuration: its image, `files`, `statics`, `standbys` and `schedule`.
 //!
 //! They stay JSON in [`MachineConfig::rest`], because earlier versions have stored any value under these names.
 
@@ -100,13 +100,13 @@ impl MachineConfig {
     }
 
     /// # Errors
-    /// When the member is no list of files.
+    /// When the field is no list of files.
     pub fn files(&self) -> serde_json::Result<Vec<GuestFile>> {
         self.list("files")
     }
 
     /// # Errors
-    /// When the member is no list of mappings.
+    /// When the field is no list of mappings.
     pub fn statics(&self) -> serde_json::Result<Vec<Static>> {
         self.list("statics")
     }
@@ -114,7 +114,7 @@ impl MachineConfig {
     fn list<T: serde::de::DeserializeOwned>(&self, member: &str) -> serde_json::Result<Vec<T>> {
         match self.rest.get(member) {
             Some(list) if list.is_array() => Vec::deserialize(list),
-            // Some clients send empty values of other types for a member that is not set.
+            // Some clients send empty values of other types for a field that is not set.
             Some(other) if other.as_object().is_some_and(|members| !members.is_empty()) => {
                 Vec::deserialize(other)
             }

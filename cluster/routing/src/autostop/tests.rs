@@ -262,7 +262,7 @@ struct TestMachine {
     id: u64,
     region: &'static str,
     state: MachineState,
-    /// Further members of the service in the Machine's configuration.
+    /// Further fields of the service in the Machine's configuration.
     settings: &'static str,
     load: LoadClass,
     /// Changes the Machine's record after the other fields are set.

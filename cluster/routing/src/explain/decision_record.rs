@@ -44,7 +44,7 @@ pub struct CachedReplay {
 }
 
 impl CachedReplay {
-    /// Truncates texts that are too long.
+    /// Truncates strings that are too long.
     pub fn new(of: &str, to: &str) -> Self {
         Self { of: bounded(of, MAX_TEXT / 2), to: bounded(to, MAX_TEXT / 2) }
     }

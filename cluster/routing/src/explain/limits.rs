@@ -13,7 +13,7 @@ pub const MAX_LISTED_IN_ALL: usize = 128;
 pub const MAX_STEPS: usize = 128;
 /// The longest path that is stored, in bytes. Longer ones are truncated.
 pub const MAX_PATH: usize = 256;
-/// The longest other text that is stored, in bytes. Longer ones are truncated.
+/// The longest other string that is stored, in bytes. Longer ones are truncated.
 pub const MAX_TEXT: usize = 256;
 /// The maximum memory that a record takes, in bytes.
 pub const MAX_BYTES: usize = 48 << 10;

@@ -61,7 +61,7 @@ fn transform(fields: Fields<'_>) -> Result<Transform, ReplayError> {
         let part = |name| item.get(name).and_then(Value::as_str);
         let (Some(name), Some(text)) = (part("name"), part("value")) else {
             // The error does not contain the value, since the value may be secret.
-            return Err(value::invalid(set, kind(item), "a list of objects with the texts name and value"));
+            return Err(value::invalid(set, kind(item), "a list of objects with the strings name and value"));
         };
         transform.set_headers.push(value::header_to_set(name, text)?);
     }
@@ -94,7 +94,7 @@ impl<'v> Fields<'v> {
     }
 
     fn text(&self, name: &'static str) -> Result<Option<&'v str>, ReplayError> {
-        let text = |found: &'v Value| found.as_str().ok_or_else(|| wrong_type(name, found, "a text"));
+        let text = |found: &'v Value| found.as_str().ok_or_else(|| wrong_type(name, found, "a string"));
         self.get(name).map(text).transpose()
     }
 
@@ -133,7 +133,7 @@ fn kind(value: &Value) -> &'static str {
         Value::Null => "null",
         Value::Bool(_) => "true or false",
         Value::Number(_) => "a number",
-        Value::String(_) => "a text",
+        Value::String(_) => "a string",
         Value::Array(_) => "a list",
         Value::Object(_) => "an object",
     }

@@ -24,7 +24,7 @@ impl Digest {
 
     /// Adds an encoded fact, or removes one that was added.
     pub(super) fn toggle(&mut self, key: &FactKey, encoded: &[u8]) {
-        // Stored outcomes contain error texts, which differ between nodes that applied an entry with different versions.
+        // Stored outcomes contain error messages, which differ between nodes that applied an entry with different versions.
         if !matches!(key, FactKey::Answered(_)) {
             self.0 ^= u128::from_le_bytes(sha256(encoded).first_chunk().copied().unwrap_or_default());
         }

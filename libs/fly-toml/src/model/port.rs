@@ -101,7 +101,7 @@ pub struct Port {
     /// Options of the PROXY header. Boxed: few ports have these options, and a file may list many ports.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub proxy_proto_options: Option<Box<ProxyProtoOptions>>,
-    /// Other members of the JSON. Reading a file leaves this empty.
+    /// Other fields of the JSON. Reading a file leaves this empty.
     #[serde(flatten)]
     pub rest: BTreeMap<String, Value>,
 }
@@ -132,7 +132,7 @@ pub struct TlsOptions {
     /// Whether a host name without a certificate gets a self-signed certificate. Default: false.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub default_self_signed: Option<bool>,
-    /// Other members of the JSON. Reading a file leaves this empty.
+    /// Other fields of the JSON. Reading a file leaves this empty.
     #[serde(flatten)]
     pub rest: BTreeMap<String, Value>,
 }
@@ -144,7 +144,7 @@ pub struct ProxyProtoOptions {
     /// `v1` (default) or `v2`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub version: Option<String>,
-    /// Other members of the JSON. Reading a file leaves this empty.
+    /// Other fields of the JSON. Reading a file leaves this empty.
     #[serde(flatten)]
     pub rest: BTreeMap<String, Value>,
 }
@@ -173,7 +173,7 @@ pub struct HttpOptions {
     /// Rules for sessions whose replays are cached.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub replay_cache: Option<Vec<ReplayCacheRule>>,
-    /// Other members of the JSON. Reading a file leaves this empty.
+    /// Other fields of the JSON. Reading a file leaves this empty.
     #[serde(flatten)]
     pub rest: BTreeMap<String, Value>,
 }
@@ -204,7 +204,7 @@ pub struct ReplayCacheRule {
     /// `cookie` or `header`.
     #[serde(rename = "type", skip_serializing_if = "Option::is_none")]
     pub kind: Option<String>,
-    /// Other members of the JSON. Reading a file leaves this empty.
+    /// Other fields of the JSON. Reading a file leaves this empty.
     #[serde(flatten)]
     pub rest: BTreeMap<String, Value>,
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use crate::report::Report;
 use crate::tree::{Key, MAX_DEPTH, Node, Value, short};
 
-/// Parses a text. At the first syntax error it returns what was read before.
+/// Parses a document. At the first syntax error it returns what was read before.
 pub(crate) fn parse(text: &str, report: &mut Report<'_>) -> Node {
     let mut parser = Parser { text, at: 0, report, failed: false };
     let root = parser.value(0);

@@ -8,7 +8,7 @@ use toml_parser::lexer::TokenKind;
 use crate::report::Report;
 use crate::tree::{Key, MAX_DEPTH, Node, Value};
 
-/// Parses a text. Parts with syntax errors are reported and left out of the tree.
+/// Parses a document. Parts with syntax errors are reported and left out of the tree.
 pub fn parse(text: &str, report: &mut Report<'_>) -> Node {
     if let Some(at) = find_deep_key(text) {
         report.error(at..at, "", format!("this key has more than {MAX_DEPTH} parts"));

@@ -19,7 +19,7 @@ const BUDGET_BASE: usize = 64 << 10;
 /// The cost of a node in bytes, beside its strings.
 const NODE_COST: usize = 64;
 
-/// Parses a text. At the first syntax error it returns what was read before.
+/// Parses a document. At the first syntax error it returns what was read before.
 pub(crate) fn parse(text: &str, report: &mut Report<'_>) -> Node {
     let budget = text.len() * BUDGET_FACTOR + BUDGET_BASE;
     let offsets = ByteOffsets::new(text);

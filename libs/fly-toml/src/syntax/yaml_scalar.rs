@@ -17,7 +17,7 @@ pub(super) fn resolve(text: String) -> Option<Value> {
 }
 
 fn number(text: &str) -> Option<Value> {
-    // Texts over 400 bytes are not parsed as numbers, because a text can have any length.
+    // Strings over 400 bytes are not parsed as numbers, because a string can have any length.
     if text.len() > 400 || !text.starts_with(|c: char| c.is_ascii_digit() || "+-.".contains(c)) {
         return None;
     }

@@ -190,10 +190,10 @@ fn warnings_are_limited_and_never_hide_an_error() {
     assert!(loaded.diagnostics[100].message.starts_with("4900 more"), "{:?}", loaded.diagnostics[100]);
 }
 
-/// The length of the texts. A parser that takes quadratic time would need minutes for one of them.
+/// The length of the documents. A parser that takes quadratic time would need minutes for one of them.
 const SIZE: usize = MAX_BYTES / 4;
 
-/// Returns texts of almost [`SIZE`] bytes, each of which is a worst case for some part of the parser.
+/// Returns documents of almost [`SIZE`] bytes, each of which is a worst case for some part of the parser.
 fn worst_cases() -> Vec<(&'static str, Format, String)> {
     let fill = |unit: &str| unit.repeat((SIZE - 200) / unit.len());
     let ports: String =
@@ -212,7 +212,7 @@ fn worst_cases() -> Vec<(&'static str, Format, String)> {
             Format::Toml,
             format!("[processes]\na = \"\"\n[http_service]\nprocesses = [{}]\n", fill("\"b\",")),
         ),
-        ("one text", Format::Toml, format!("app = \"{}\"\n", fill("x"))),
+        ("one string", Format::Toml, format!("app = \"{}\"\n", fill("x"))),
         ("one line of words", Format::Toml, format!("[processes]\napp = \"{}\"\n", fill("a 'b' "))),
         ("one key", Format::Toml, format!("{} = 1\n", fill("x"))),
         ("broken lines", Format::Toml, fill("=\n")),

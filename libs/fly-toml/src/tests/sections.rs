@@ -25,7 +25,7 @@ fn durations_are_numbers_or_strings_in_the_syntax_of_go() {
     assert_eq!(probe("10000"), Some(10.0), "milliseconds");
     assert_eq!(probe("\"1m21s\""), Some(81.0));
     assert_eq!(probe("\"1500ms\""), Some(1.5));
-    assert_eq!(probe("\"\""), None, "an empty text counts as absent");
+    assert_eq!(probe("\"\""), None, "an empty string counts as absent");
     let top_level = |key: &str| {
         let text = format!("[checks.a]\ntype = \"tcp\"\nport = 1\n{key} = 2500\n");
         let config = valid(&text);

@@ -1,4 +1,4 @@
-//! Validates the members `files`, `statics`, `schedule` and `standbys`.
+//! Validates the fields `files`, `statics`, `schedule` and `standbys`.
 
 use std::collections::BTreeSet;
 use std::path::{Component, Path};

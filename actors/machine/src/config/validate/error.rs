@@ -12,14 +12,14 @@ pub enum InvalidConfig {
     /// The handlers of a port do not form a valid chain.
     #[error("{at}: {cause}")]
     Handlers {
-        /// The path of the member in the configuration.
+        /// The path of the field in the configuration.
         at: String,
         cause: InvalidHandlers,
     },
     /// The configuration needs a feature that this version does not support.
     #[error("{at}: {feature} not supported by this version of Skein")]
     Unsupported {
-        /// The path of the member in the configuration.
+        /// The path of the field in the configuration.
         at: String,
         /// The feature with its verb, such as "secrets are".
         feature: &'static str,
@@ -27,7 +27,7 @@ pub enum InvalidConfig {
     /// Any other problem.
     #[error("{at}: {problem}")]
     Problem {
-        /// The path of the member in the configuration.
+        /// The path of the field in the configuration.
         at: String,
         /// The problem and how to solve it.
         problem: String,

@@ -1,6 +1,6 @@
 //! Refuses configurations that need features which Skein does not have.
 //!
-//! A member is refused if the Machine would behave differently without it. Members that only describe the virtual
+//! A field is refused if the Machine would behave differently without it. Fields that only describe the virtual
 //! machine (root file system, kernel arguments) are kept without effect; `docs/reference/machines.md` lists them.
 
 use std::collections::BTreeMap;
@@ -10,17 +10,17 @@ use skein_model::machine::MachineConfig;
 
 use super::error::InvalidConfig;
 
-/// Members of a configuration, and the missing feature with its verb: the message continues with "not supported".
+/// Fields of a configuration, and the missing feature with its verb: the message continues with "not supported".
 const OF_MACHINES: [(&str, &str); 1] = [("containers", "containers are")];
 
-/// Members of a process, and the missing feature in the same form.
+/// Fields of a process, and the missing feature in the same form.
 const OF_PROCESSES: [(&str, &str); 2] =
     [("env_from", "variables taken from the Machine's fields are"), ("secrets", "secrets are")];
 
-/// Members of `restart`, and the missing feature in the same form.
+/// Fields of `restart`, and the missing feature in the same form.
 const OF_RESTARTS: [(&str, &str); 1] = [("gpu_bid_price", "spot prices are")];
 
-/// Returns an error for the first member that needs a missing feature.
+/// Returns an error for the first field that needs a missing feature.
 pub(super) fn check(config: &MachineConfig) -> Result<(), InvalidConfig> {
     check_members("", &config.rest, &OF_MACHINES)?;
     check_members("restart.", &config.restart.rest, &OF_RESTARTS)?;
@@ -48,7 +48,7 @@ fn check_members(
     }
 }
 
-/// Whether a member is set. Some clients send empty values for unset members.
+/// Whether a field is set. Some clients send empty values for unset fields.
 fn is_set(value: &Value) -> bool {
     match value {
         Value::Null | Value::Bool(false) => false,

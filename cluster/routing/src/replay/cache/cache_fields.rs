@@ -182,7 +182,7 @@ pub fn plan_entry(
     Ok(Some(plan))
 }
 
-/// The approximate memory of an instruction's texts, in bytes. Each `String` takes 24 bytes besides its text.
+/// The approximate memory of an instruction's strings, in bytes. Each `String` takes 24 bytes besides its text.
 pub fn weight(replay: &Replay) -> usize {
     let texts = [&replay.instance, &replay.prefer_instance, &replay.app].into_iter().flatten();
     texts.chain(&replay.regions).map(|text| text.len() + 24).sum()

@@ -23,7 +23,7 @@ use crate::replay::Replay;
 pub const MAX_INVALIDATED: usize = 64;
 /// Minimum time between two sweeps for expired entries, in milliseconds.
 const SWEEP_MS: u64 = 10_000;
-/// Memory of an entry without its texts, in bytes: measured with 60,000 entries and rounded up.
+/// Memory of an entry without its strings, in bytes: measured with 60,000 entries and rounded up.
 const ENTRY_BYTES: usize = 1_024;
 
 /// Limits of the table.
