@@ -95,9 +95,7 @@ pub(crate) fn trust(args: &TrustArgs, ctx: &Ctx) -> anyhow::Result<()> {
         }
     }
     let verb = if args.remove { "no longer trusts" } else { "trusts" };
-    changed
-        .iter()
-        .for_each(|path| out::note(&format!("{} {verb} the CA for *.localhost", path.display())));
+    changed.iter().for_each(|path| out::note(&format!("{} {verb} the CA for *.localhost", path.display())));
     ensure!(failures.is_empty(), "{}", failures.join("\n"));
     out::note("restart a browser that is open");
     if ctx.json { out::json(&serde_json::json!({ "name": name, "stores": changed })) } else { Ok(()) }
@@ -156,9 +154,7 @@ fn change_browsers(name: &str, pem: Option<&Path>, ctx: &Ctx) -> anyhow::Result<
 /// As [`change_browsers`], for the store of the system.
 fn change_system(name: &str, pem: Option<&Path>) -> anyhow::Result<PathBuf> {
     let Some((folder, update)) = SYSTEM_STORES.iter().find(|(folder, _)| Path::new(folder).is_dir()) else {
-        bail!(
-            "this system has no known directory for CAs; install ca-certificates, or pass --only browsers"
-        );
+        bail!("this system has no known directory for CAs; install ca-certificates, or pass --only browsers");
     };
     let as_root = |words: &[&OsStr]| {
         let mut command = Command::new(if nix::unistd::geteuid().is_root() { "env" } else { "sudo" });

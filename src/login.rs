@@ -165,9 +165,8 @@ pub(crate) fn context(command: ContextCommand, ctx: &Ctx) -> anyhow::Result<()> 
         }
         ContextCommand::Ca => {
             let (name, context) = named(&contexts, None, ctx)?;
-            let pem = context
-                .authority
-                .with_context(|| format!("the context {name} has no CA of its own"))?;
+            let pem =
+                context.authority.with_context(|| format!("the context {name} has no CA of its own"))?;
             if ctx.json { out::json(&serde_json::json!({ "pem": pem })) } else { out::data(pem.trim_end()) }
         }
         ContextCommand::Dashboard => {

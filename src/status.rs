@@ -57,7 +57,7 @@ pub(crate) fn nodes_table(nodes: &[NodeJson]) -> Table {
     let clients = |node: &NodeJson| node.edge.as_ref().map(ToString::to_string).unwrap_or_default();
     let has_clients = nodes.iter().any(|node| !clients(node).is_empty());
     let mut columns =
-        vec!["NODE", "REGION", "STATE", "MACHINES", "RTT", "REGISTRY", "API", "VERSION", "FORMAT", "COMMIT"];
+        vec!["NODE", "REGION", "STATE", "MACHINES", "RTT", "STORE", "API", "VERSION", "FORMAT", "COMMIT"];
     let has_disks = nodes.iter().any(|node| node.disk.is_some());
     columns.extend(has_disks.then_some("DISK"));
     columns.extend(has_clients.then_some("CLIENTS"));
@@ -153,11 +153,11 @@ mod tests {
         let lines = nodes_table(&[node(true, false, false)]).lines();
         assert_eq!(
             lines[0],
-            "NODE   REGION  STATE  MACHINES  RTT     REGISTRY  API                 VERSION  FORMAT  COMMIT"
+            "NODE   REGION  STATE  MACHINES  RTT     STORE   API                 VERSION  FORMAT  COMMIT"
         );
         assert_eq!(
             lines[1],
-            "iad-1  iad     alive  2         0.0 ms  leader    http://127.0.0.1:9  0.4.0    3       -"
+            "iad-1  iad     alive  2         0.0 ms  leader  http://127.0.0.1:9  0.4.0    3       -"
         );
     }
 }

@@ -19,10 +19,10 @@ pub(crate) struct Args {
     #[arg(long, default_value = "target/release/skein")]
     pub(crate) skein: PathBuf,
     /// Measures this build of `just release` too
-    #[arg(long, value_name = "PROGRAM")]
+    #[arg(long, value_name = "BINARY")]
     pub(crate) packaged: Option<PathBuf>,
     /// Measures this build of the binary too, as a peer
-    #[arg(long, value_name = "PROGRAM")]
+    #[arg(long, value_name = "BINARY")]
     pub(crate) beside: Option<PathBuf>,
     /// Only these peers, for example nginx,haproxy, or `none`
     #[arg(long, value_name = "LIST", value_delimiter = ',')]
@@ -52,7 +52,7 @@ pub(crate) struct Args {
     #[arg(long, default_value_t = 200)]
     pub(crate) changes: usize,
     /// Records CPU profiles of Skein with perf into this directory, for flame graphs
-    #[arg(long, value_name = "FOLDER")]
+    #[arg(long, value_name = "DIR")]
     pub(crate) profile: Option<PathBuf>,
     /// Serves the benchmark's app at this address
     #[arg(long, value_name = "ADDRESS", hide = true)]

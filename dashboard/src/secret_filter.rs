@@ -69,7 +69,9 @@ impl SecretFilter {
         let search = AhoCorasick::builder().match_kind(MatchKind::LeftmostLongest).build(values);
         // Panics instead of continuing without the search, because secrets would stay in the snapshot.
         Self {
-            known: Some(search.expect("invariant: the cluster store has fewer bytes than a search has states")),
+            known: Some(
+                search.expect("invariant: the cluster store has fewer bytes than a search has states"),
+            ),
         }
     }
 

@@ -61,7 +61,7 @@ pub(crate) struct RunArgs {
     #[arg(short, long, value_name = "FILE")]
     config: Option<PathBuf>,
     /// Starts the nodes with this earlier version of Skein; a node that is restarted runs the current one
-    #[arg(long, value_name = "PROGRAM")]
+    #[arg(long, value_name = "BINARY")]
     upgrade_from: Option<PathBuf>,
     /// Also sends the traces and logs of the run to this collector, such as http://127.0.0.1:4317; may be repeated
     #[arg(long, value_name = "URL", value_parser = skein_telemetry::collector_url)]

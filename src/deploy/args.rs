@@ -52,7 +52,7 @@ pub(crate) struct DeployArgs {
     /// Packs the directory, so that each Machine has its own copy
     #[arg(long, conflicts_with_all = ["image", "external"])]
     copy: bool,
-    /// Runs this image: a name in a registry, oci:FOLDER[:TAG], or an archive from `docker save`
+    /// Runs this image: a name in a registry, oci:DIR[:TAG], or an archive from `docker save`
     #[arg(short, long, value_name = "IMAGE", conflicts_with = "external")]
     image: Option<String>,
     #[command(flatten)]

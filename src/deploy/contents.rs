@@ -252,7 +252,10 @@ fn dockerfile_to_build(sources: Sources<'_>) -> anyhow::Result<PathBuf> {
             bail!("{}, which {} names, does not exist", path.display(), sources.dockerfile_setting())
         }
         (_, None) => {
-            bail!("{} has no Dockerfile to build; --copy sends the directory as it is", sources.folder.display())
+            bail!(
+                "{} has no Dockerfile to build; --copy sends the directory as it is",
+                sources.folder.display()
+            )
         }
     }
 }

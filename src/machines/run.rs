@@ -76,7 +76,7 @@ pub(crate) struct RunArgs {
     /// Routes requests to a server that already runs at host:port
     #[arg(long, value_name = "HOST:PORT", conflicts_with = "command")]
     external: Option<String>,
-    /// The image: a name in a registry, oci:FOLDER[:TAG], an archive from `docker save`, or the sample app skein/hello
+    /// The image: a name in a registry, oci:DIR[:TAG], an archive from `docker save`, or the sample app skein/hello
     #[arg(long, conflicts_with = "external")]
     image: Option<String>,
     /// The process; with an image, it replaces CMD

@@ -31,8 +31,7 @@ pub(super) const REMEDY: &str =
 
 impl ProgramArg {
     pub(super) fn read(&self) -> anyhow::Result<Program> {
-        let path =
-            self.program.clone().map_or_else(std::env::current_exe, Ok).context("find this binary")?;
+        let path = self.program.clone().map_or_else(std::env::current_exe, Ok).context("find this binary")?;
         let bytes = std::fs::read(&path).with_context(|| format!("read {}", path.display()))?;
         let architecture = architecture(&bytes, &path)?;
         if version::is_unoptimized(&bytes) {

@@ -133,8 +133,7 @@ impl Server {
         let output = ssh(&["-G"], &self.destination).output().await.context(NO_SSH)?;
         let settings = String::from_utf8_lossy(&output.stdout);
         let host = settings.lines().find_map(|line| line.strip_prefix("hostname ")).unwrap_or_default();
-        let advice =
-            || format!("this host knows no public address of {host:?}; name it with --advertise IP");
+        let advice = || format!("this host knows no public address of {host:?}; name it with --advertise IP");
         let found = tokio::net::lookup_host((host, 0)).await.with_context(advice)?;
         let mut addresses: Vec<IpAddr> =
             found.map(|address| address.ip()).filter(|ip| !ip.is_loopback()).collect();

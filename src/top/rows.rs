@@ -47,7 +47,7 @@ const NODES: &[Column] = &[
     number("ERR/S", 'E', Fit::Fixed),
     number("P50", 'L', Fit::Fixed),
     number("P95", 'P', Fit::Fixed),
-    text("REGISTRY", 'Y', Fit::Shorten(8)),
+    text("STORE", 'Y', Fit::Shorten(8)),
 ];
 const MACHINES: &[Column] = &[
     text("MACHINE", 'I', Fit::Fixed),

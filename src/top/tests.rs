@@ -92,7 +92,7 @@ fn tables_fit_in_a_terminal_of_80_columns() {
             "skein top  demo: 3 nodes, 3 Machines, 2 apps",
             "12 requests/s, 2.0 errors/s, half within 4.2 ms, 95 % within 312 ms",
             "── Nodes (3) ───────────────────────────────────────────────────────────────────",
-            "  NODE   REGION  STATE     STARTED  REQ/S  ERR/S     P50     P95  REGISTRY",
+            "  NODE   REGION  STATE     STARTED  REQ/S  ERR/S     P50     P95  STORE",
             "> iad-1  iad     alive         1/2     12    2.0  4.2 ms  312 ms  leader",
             "  lhr-1  lhr     draining      1/1      0      0       -       -  follower",
             "  nrt-1  nrt     dead          0/0      0      0       -       -  follower",

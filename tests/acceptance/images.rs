@@ -177,7 +177,7 @@ fn server_that_joins_later_gets_images_without_the_laptop_and_the_registry() {
     laptop.write("/home/folder/fly.toml", fly_toml("folder", ""));
     laptop.write(
         "/home/folder/Procfile",
-        "web: echo directory $FLY_REGION > index.html; exec python3 -m http.server 8080",
+        "web: echo folder $FLY_REGION > index.html; exec python3 -m http.server 8080",
     );
     for app in ["folder", "pulled"] {
         laptop.sh(&format!("cd /home/{app}; skein deploy --regions iad,lhr,nrt")).expect_success();

@@ -36,7 +36,11 @@ fn attached_volume_cannot_be_shared_or_destroyed() {
     assert!(refused.contains("attached to machine"), "{refused}");
 
     let files = cluster.data_dir("lhr-1").join("volumes").join(&id);
-    eventually("the volume's directory exists", TIMEOUT, || if files.exists() { Ok(()) } else { Err(&files) });
+    eventually(
+        "the volume's directory exists",
+        TIMEOUT,
+        || if files.exists() { Ok(()) } else { Err(&files) },
+    );
     cluster.skein(&["machines", "destroy", "--force", &json_string(&created["id"])]).expect_success();
     cluster.skein(&["volumes", "destroy", &id, "-a", "shop", "--yes"]).expect_success();
     eventually("the files are removed", TIMEOUT, || if files.exists() { Err(&files) } else { Ok(()) });

@@ -204,11 +204,7 @@ impl Computer {
     /// Ends all its processes at once. The disk stays.
     pub(crate) fn power_off(&mut self) {
         if self.power.take().is_some() {
-            eventually(
-                "the host is off",
-                TIMEOUT,
-                || if alive(self.pid) { Err(self.pid) } else { Ok(()) },
-            );
+            eventually("the host is off", TIMEOUT, || if alive(self.pid) { Err(self.pid) } else { Ok(()) });
         }
     }
 

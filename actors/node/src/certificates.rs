@@ -47,8 +47,7 @@ fn external_account(acme: &Acme) -> anyhow::Result<Option<ExternalAccount>> {
     };
     let text = key.0.trim().trim_end_matches('=').replace('+', "-").replace('/', "_");
     let key = BASE64URL_NOPAD.decode(text.as_bytes()).ok().filter(|key| !key.is_empty());
-    let key =
-        key.context("`acme.eab_hmac_key` is not base64url; copy it exactly as the CA shows it")?;
+    let key = key.context("`acme.eab_hmac_key` is not base64url; copy it exactly as the CA shows it")?;
     Ok(Some(ExternalAccount { kid, key }))
 }
 

@@ -220,7 +220,9 @@ impl EgressAddresses for Egress {
             let caught_up = applied.wait_for(|(applied, _)| *applied >= index);
             match tokio::time::timeout(CATCH_UP_TIMEOUT, caught_up).await {
                 Ok(Ok(_)) => Ok(()),
-                Ok(Err(_)) | Err(_) => Err("this node does not follow the cluster store; try again".to_owned()),
+                Ok(Err(_)) | Err(_) => {
+                    Err("this node does not follow the cluster store; try again".to_owned())
+                }
             }
         })
     }

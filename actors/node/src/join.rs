@@ -70,7 +70,9 @@ impl Admission {
             .map_err(|error| JoinRefusal::NotNow(error.to_string()))?;
         let (number, name) = match self.registry.propose(command).await.map_err(join_refusal)? {
             (Outcome::Node(number, name), _) => (number, name),
-            (other, _) => return Err(final_refusal(format!("the cluster store answered {other:?} to a join"))),
+            (other, _) => {
+                return Err(final_refusal(format!("the cluster store answered {other:?} to a join")));
+            }
         };
         let certificate = authority.sign(&request.csr, number).map_err(final_refusal)?;
         let state = self.registry.state();

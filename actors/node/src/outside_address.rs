@@ -13,8 +13,9 @@ use skein_netlink::{Netlink, Route};
 /// When Machines may not connect to the address, or no route leads to it.
 pub(super) fn check(to: SocketAddr) -> io::Result<SocketAddr> {
     let ip = to.ip().to_canonical();
-    let netlink = Netlink::open()
-        .inspect_err(|error| tracing::warn!(%error, "Machines reach nothing outside: this host's routes can't be read"))?;
+    let netlink = Netlink::open().inspect_err(
+        |error| tracing::warn!(%error, "Machines reach nothing outside: this host's routes can't be read"),
+    )?;
     let route = match netlink.route_to(ip)? {
         Route::Unicast { prefix_bits } => outside::Route::Unicast { prefix_bits },
         Route::Local => outside::Route::Local,

@@ -115,8 +115,8 @@ impl RestoredCopy {
     pub async fn open(data_dir: &Path) -> anyhow::Result<Self> {
         let (name, registry) = open_registry(data_dir).await?;
         let missing = registry.missing_entries();
-        let missing =
-            missing.with_context(|| format!("the cluster store of {name} is no older copy; start the node"))?;
+        let missing = missing
+            .with_context(|| format!("the cluster store of {name} is no older copy; start the node"))?;
         Ok(Self { name, missing, registry })
     }
 
@@ -196,7 +196,10 @@ impl Survivor {
     /// When there is no node, the node runs, or it is the cluster store's only voter already.
     pub async fn open(data_dir: &Path) -> anyhow::Result<Self> {
         let (name, registry) = open_registry(data_dir).await?;
-        ensure!(!registry.other_voters().is_empty(), "{name} is the cluster store's only voter already; start it");
+        ensure!(
+            !registry.other_voters().is_empty(),
+            "{name} is the cluster store's only voter already; start it"
+        );
         Ok(Self { data_dir: data_dir.to_owned(), name, registry })
     }
 

@@ -22,7 +22,8 @@ pub enum Role {
     /// A deploy has made it, and it stays.
     Member,
     /// It serves while the only Machine of its group is updated.
-    Deputy,
+    #[serde(rename = "deputy")]
+    Surge,
     /// It is tested, and gets no requests.
     Canary,
     /// It runs a release command or a check.
@@ -32,14 +33,25 @@ pub enum Role {
 }
 
 impl Role {
-    const TEMPORARY: [Self; 3] = [Self::Deputy, Self::Canary, Self::Command];
+    const TEMPORARY: [Self; 3] = [Self::Surge, Self::Canary, Self::Command];
 
+    /// The word for such a Machine in messages.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Member | Self::Unmanaged => "Machine",
-            Self::Deputy => "deputy",
+            Self::Surge => "surge Machine",
             Self::Canary => "canary",
             Self::Command => "command",
+        }
+    }
+
+    /// The stored value of [`ROLE_KEY`], which only temporary Machines have.
+    fn metadata_value(self) -> Option<&'static str> {
+        match self {
+            Self::Member | Self::Unmanaged => None,
+            Self::Surge => Some("deputy"),
+            Self::Canary => Some("canary"),
+            Self::Command => Some("command"),
         }
     }
 
@@ -54,7 +66,7 @@ impl Role {
         }
         let unnamed =
             if config.process_group().as_str() == RELEASE_GROUP { Self::Command } else { Self::Member };
-        Self::TEMPORARY.into_iter().find(|role| Some(role.name()) == value(ROLE_KEY)).unwrap_or(unnamed)
+        Self::TEMPORARY.into_iter().find(|role| role.metadata_value() == value(ROLE_KEY)).unwrap_or(unnamed)
     }
 }
 
@@ -138,7 +150,7 @@ impl Seen {
 pub(crate) fn stamped(config: &MachineConfig, version: u32, role: Role) -> MachineConfig {
     let mut config = config.clone();
     let version = (version > 0).then(|| version.to_string());
-    let role = role.is_temporary().then(|| role.name().to_owned());
+    let role = role.metadata_value().map(str::to_owned);
     for (key, value) in
         [(DEPLOY_MARKER.0, Some(DEPLOY_MARKER.1.to_owned())), (RELEASE_KEY, version), (ROLE_KEY, role)]
     {

@@ -59,7 +59,7 @@ impl<'a> Planner<'a> {
             find(self.target.wanted(), machine.id).is_none() && self.inventory.machine(machine.id).is_some()
         });
         let removals =
-            surplus.map(Step::remove).chain(self.remove_all(Role::Deputy, &stages.concat())).collect();
+            surplus.map(Step::remove).chain(self.remove_all(Role::Surge, &stages.concat())).collect();
         Plan { stages, removals }
     }
 
@@ -144,12 +144,12 @@ impl<'a> Planner<'a> {
 
     fn deputy(self, machine: &Assignment) -> Step {
         let existing = self.inventory.machines.iter().find(|Seen { actual, role, is_reachable, .. }| {
-            *role == Role::Deputy
+            *role == Role::Surge
                 && *is_reachable
                 && actual.group == machine.group
                 && actual.version == machine.version
         });
-        existing.map_or_else(|| Step::create(machine, Role::Deputy, true), |seen| Step::verify(&seen.actual))
+        existing.map_or_else(|| Step::create(machine, Role::Surge, true), |seen| Step::verify(&seen.actual))
     }
 
     /// An organization may restart a Machine of the operator's, but not make another.

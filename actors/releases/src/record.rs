@@ -120,7 +120,8 @@ impl Survey {
         if facts.level() < ROLLOUTS_LEVEL {
             target.machines = None;
         }
-        let bytes = serde_json::to_vec(&target).expect("invariant: the maps of a target have strings as keys");
+        let bytes =
+            serde_json::to_vec(&target).expect("invariant: the maps of a target have strings as keys");
         if bytes.len() > MAX_RELEASE_BYTES {
             return Err(TargetError::TooLarge(MAX_RELEASE_BYTES >> 20));
         }

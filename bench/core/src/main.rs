@@ -39,7 +39,7 @@ enum Verb {
     /// Counts instructions here and with another build of this binary
     Compare {
         /// The other build, made from the parent commit
-        #[arg(long, value_name = "PROGRAM")]
+        #[arg(long, value_name = "BINARY")]
         base: PathBuf,
         /// The largest allowed growth, in percent
         #[arg(long, default_value_t = 5.0)]

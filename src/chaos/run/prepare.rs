@@ -61,10 +61,7 @@ pub(super) fn earlier_program(path: &Path) -> anyhow::Result<PathBuf> {
     let program = path.canonicalize().with_context(context)?;
     let metadata = program.metadata().with_context(context)?;
     if !metadata.is_file() || metadata.permissions().mode() & 0o111 == 0 {
-        bail!(
-            "{}: this is not an executable file; name the binary `skein` of an earlier version",
-            context()
-        );
+        bail!("{}: this is not an executable file; name the binary `skein` of an earlier version", context());
     }
     Ok(program)
 }

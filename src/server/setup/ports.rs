@@ -98,8 +98,7 @@ pub(super) async fn check(
         let is_alive = |name: &NodeName| nodes.iter().any(|node| node.name == *name && node.alive);
         let live = Vec::from_iter(members.shared.nodes.iter().filter(|(name, _)| is_alive(name)));
         findings.test_from_members(members.client, &live, args, address).await?;
-        let authority =
-            certificate_from_pem(&members.shared.authority).context("read the cluster's CA")?;
+        let authority = certificate_from_pem(&members.shared.authority).context("read the cluster's CA")?;
         let mut add = |name: &NodeName, at: SocketAddr, reason: &str| {
             let port = Port::Udp(at.port());
             let line =

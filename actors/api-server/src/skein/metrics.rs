@@ -159,7 +159,8 @@ fn add_cluster_state(families: &mut Families, node: &NodeHandle) {
     let outdated = node.registry.outdated().filter(|outdated| *outdated != Outdated::Starting);
     let help = "1 while this node can't trust its cluster store: it is behind, cut off, restored or differs from the leader's.";
     families.gauges("skein_registry_outdated", help, [(vec![], f64::from(outdated.is_some()))]);
-    let help = "1 while this node and the leader have different facts after the same entry of the cluster store.";
+    let help =
+        "1 while this node and the leader have different facts after the same entry of the cluster store.";
     let has_diverged = matches!(outdated, Some(Outdated::Diverged(_)));
     families.gauges("skein_registry_diverged", help, [(vec![], f64::from(has_diverged))]);
     let help = "Time since this node was last known to have all changes of the cluster store.";

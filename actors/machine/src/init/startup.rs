@@ -83,8 +83,7 @@ fn start() -> io::Result<ExitCode> {
         }
     };
     if let Some(Err(error)) = launch.as_deref().map(|launch| confinement.add_users(launch)) {
-        let text =
-            format!("the image can't have its own users: {error}; allow user namespaces on this host");
+        let text = format!("the image can't have its own users: {error}; allow user namespaces on this host");
         return finish(stream, &refused(text));
     }
     let interface = match inside.as_ref().map(|inside| namespaces::set_up(inside, launch.as_deref())) {

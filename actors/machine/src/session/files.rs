@@ -18,7 +18,7 @@ pub(super) fn get(path: &str) -> io::Result<()> {
     let file = File::options().read(true).custom_flags(libc::O_NONBLOCK).open(path);
     let mut file = file.map_err(|error| unreadable(&error))?;
     if !file.metadata()?.is_file() {
-        return Err(unreadable(&"copy a directory with `skein ssh console -C \"tar -c FOLDER\" > FILE`"));
+        return Err(unreadable(&"copy a directory with `skein ssh console -C \"tar -c DIR\" > FILE`"));
     }
     let mut stdout = io::stdout().lock();
     io::copy(&mut file, &mut stdout)?;

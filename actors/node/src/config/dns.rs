@@ -77,9 +77,7 @@ impl DnsSettings {
             .iter()
             .find(|name| name.starts_with('*') || name.parse::<skein_model::HostName>().is_err())
         {
-            anyhow::bail!(
-                "`dns.caa` lists the domains of CAs, such as \"letsencrypt.org\", unlike {bad:?}"
-            );
+            anyhow::bail!("`dns.caa` lists the domains of CAs, such as \"letsencrypt.org\", unlike {bad:?}");
         }
         let bad = self.name_servers.keys().find(|name| {
             let labels = name.trim_end_matches('.').split('.');

@@ -18,7 +18,8 @@ pub(super) async fn watch(registry: &RaftRegistry, own: NodeNumber, name: &NodeN
         let previous = last_leader.replace(elected).filter(|previous| *previous != own);
         if elected == own {
             let facts = registry.state();
-            let mut event = skein_events::event(EventKind::Election, format!("{name} leads the cluster store"));
+            let mut event =
+                skein_events::event(EventKind::Election, format!("{name} leads the cluster store"));
             event.nodes.extend(previous.and_then(|previous| Some(facts.node(previous)?.name.clone())));
             skein_events::emit(event.since(since_us.unwrap_or(u64::MAX)));
         }

@@ -171,7 +171,7 @@ impl<F: Fleet> Run<F> {
         let nodes = self.fleet.nodes().await?;
         for (id, seen) in self.memory(|memory| memory.healthy.clone()) {
             let Assignment { node, takes_requests, .. } = &seen.actual;
-            let is_new = seen.role == Role::Deputy
+            let is_new = seen.role == Role::Surge
                 || (seen.role == Role::Member && find(self.target.before(), id).is_none());
             if is_new && !takes_requests && nodes.iter().any(|known| known.name == *node && known.is_alive) {
                 let failed = RolloutError::of_step(format!("uncordon Machine {id}"));

@@ -37,9 +37,7 @@ pub enum Refused {
     Metadata,
     /// Unique-local addresses are not routed on the public internet (RFC 4193 section 4.3), and clouds use
     /// them for services of the server itself.
-    #[error(
-        "it is a unique-local address, and this host has no route to its network but the default one"
-    )]
+    #[error("it is a unique-local address, and this host has no route to its network but the default one")]
     UniqueLocal,
 }
 

@@ -209,7 +209,9 @@ impl Comparison {
                 loop {
                     match ask(&link, SURVEY_TIME).await {
                         Ok(report) => return (node, report),
-                        Err(error) => tracing::debug!(%error, "a node has not reported its cluster store yet"),
+                        Err(error) => {
+                            tracing::debug!(%error, "a node has not reported its cluster store yet")
+                        }
                     }
                     sleep(pause).await;
                     pause *= 2;

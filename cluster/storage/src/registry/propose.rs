@@ -40,8 +40,8 @@ pub enum ProposeError {
     /// Too few voters can be reached. Existing facts stay readable, and the command may still be
     /// carried out once the voters are back.
     #[error(
-        "only {reached} of the cluster store's {voters} voters are reached: names and addresses can't be allocated or \
-         released; existing apps keep running; if the others are lost for good, see `skein node recover --help`"
+        "only {reached} of the cluster store's {voters} voters are reached, which is no quorum: names and addresses \
+         can't be allocated or released; existing apps keep running; if the others are lost for good, see `skein node recover --help`"
     )]
     NoMajority { reached: usize, voters: usize },
     /// The cluster's format level does not allow this command yet, because some node may run a binary that

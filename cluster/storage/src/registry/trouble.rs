@@ -109,7 +109,9 @@ impl RaftRegistry {
                         return;
                     }
                 }
-                Err(error) => tracing::debug!(%error, "this node has not caught up with the cluster store yet"),
+                Err(error) => {
+                    tracing::debug!(%error, "this node has not caught up with the cluster store yet")
+                }
             }
         }
     }

@@ -89,8 +89,7 @@ async fn write_succeeds_although_the_voters_answer_late() {
         let silent = |ack: Option<u64>| ack.is_some_and(|ago| u128::from(ago) > grace.as_millis());
         let lapsed = metrics
             .wait_for(|now| silent(now.millis_since_quorum_ack) || now.current_leader != Some(leader.0));
-        let lapsed =
-            tokio::time::timeout(DEADLINE, lapsed).await.expect("the quorum falls silent").unwrap();
+        let lapsed = tokio::time::timeout(DEADLINE, lapsed).await.expect("the quorum falls silent").unwrap();
         if silent(lapsed.millis_since_quorum_ack) {
             break leader_registry;
         }
