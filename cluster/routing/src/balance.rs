@@ -261,7 +261,7 @@ pub fn pick<'a>(
         return pick_among(in_first_region, rng);
     }
     let has_room = |name: &&String| {
-        let is_usable = |c: &Candidate<'_>| tier(c) == (false, false, false, false) && !is_full(c);
+        let is_usable = |c: &Candidate<'_>| tier(c) == Tier::BEST && !is_full(c);
         candidates.iter().any(|c| regions.covers(name, c.machine.region) && is_usable(c))
     };
     if let Some(preferred) = constraint.prefer.iter().find(has_room)
@@ -272,9 +272,27 @@ pub fn pick<'a>(
     pick_among(candidates.iter().collect(), rng)
 }
 
-/// How unreliable the Machine and its data are: dead, suspect, ejected, old. The smallest value is the best.
-pub(crate) fn tier(candidate: &Candidate<'_>) -> (bool, bool, bool, bool) {
-    (!candidate.alive, candidate.suspect, candidate.is_ejected, candidate.age > MAX_FRESH_AGE)
+/// How unreliable a Machine and its data are. The smallest value is the best, and an earlier field outweighs all later
+/// ones.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Tier {
+    pub(crate) is_dead: bool,
+    pub(crate) is_suspect: bool,
+    pub(crate) is_ejected: bool,
+    pub(crate) is_old: bool,
+}
+
+impl Tier {
+    const BEST: Self = Self { is_dead: false, is_suspect: false, is_ejected: false, is_old: false };
+}
+
+pub(crate) fn tier(candidate: &Candidate<'_>) -> Tier {
+    Tier {
+        is_dead: !candidate.alive,
+        is_suspect: candidate.suspect,
+        is_ejected: candidate.is_ejected,
+        is_old: candidate.age > MAX_FRESH_AGE,
+    }
 }
 
 /// Whether the Machine seems to be at its hard limit.
@@ -297,18 +315,21 @@ fn pick_among<'a>(mut remaining: Remaining<'_, 'a>, rng: &mut impl Random) -> Op
     if let [only] = remaining.as_slice() {
         // A shortcut with the same result as the code below: the region that a replay names often has one
         // Machine.
-        let reason = match () {
-            () if tier(only) != (false, false, false, false) => PickReason::LastResort,
-            () if is_full(only) => PickReason::SeemsFull,
-            () if only.load < only.limits.soft => PickReason::Nearest,
-            () => PickReason::AboveSoft,
+        let reason = if tier(only) != Tier::BEST {
+            PickReason::LastResort
+        } else if is_full(only) {
+            PickReason::SeemsFull
+        } else if only.load < only.limits.soft {
+            PickReason::Nearest
+        } else {
+            PickReason::AboveSoft
         };
         return Some(Pick { candidate: **only, reason });
     }
     let best = remaining.iter().map(|c| tier(c)).min()?;
     remaining.retain(|c| tier(c) == best);
     let (candidate, reason) = nearest(remaining, rng)?;
-    let reason = if best == (false, false, false, false) { reason } else { PickReason::LastResort };
+    let reason = if best == Tier::BEST { reason } else { PickReason::LastResort };
     Some(Pick { candidate: *candidate, reason })
 }
 

@@ -55,13 +55,17 @@ impl<'a> Comparison<'a> {
         }
         let other_tier = balance::tier(other);
         let chosen_tier = balance::tier(chosen);
-        if other_tier != chosen_tier {
-            return Some(match () {
-                () if other_tier.0 != chosen_tier.0 => NotChosenReason::Dead,
-                () if other_tier.1 != chosen_tier.1 => NotChosenReason::Suspect,
-                () if other_tier.2 != chosen_tier.2 => NotChosenReason::Unresponsive,
-                () => NotChosenReason::Old,
-            });
+        if other_tier.is_dead != chosen_tier.is_dead {
+            return Some(NotChosenReason::Dead);
+        }
+        if other_tier.is_suspect != chosen_tier.is_suspect {
+            return Some(NotChosenReason::Suspect);
+        }
+        if other_tier.is_ejected != chosen_tier.is_ejected {
+            return Some(NotChosenReason::Unresponsive);
+        }
+        if other_tier.is_old != chosen_tier.is_old {
+            return Some(NotChosenReason::Old);
         }
         if balance::is_full(chosen) {
             // `pick` chooses a full Machine only if all equally reliable candidates are full. It then compares only their
