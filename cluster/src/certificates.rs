@@ -41,10 +41,17 @@ const MAX_CACHED: usize = 10_000;
 pub struct LocalCertificates {
     data_key: DataKey,
     provider: Arc<CryptoProvider>,
-    /// The root certificate that was used last, together with the fact from which it was opened.
-    root: ArcSwapOption<(Arc<AppAuthority>, RootCa)>,
+    /// The root that was used last.
+    root: ArcSwapOption<OpenedRoot>,
     cached: ArcSwap<OrdMap<String, Arc<IssuedCertificate>>>,
     self_signed: ArcSwapOption<IssuedCertificate>,
+}
+
+/// A root with its decrypted key.
+struct OpenedRoot {
+    /// The fact from which it was opened.
+    authority: Arc<AppAuthority>,
+    ca: RootCa,
 }
 
 struct IssuedCertificate {
@@ -79,10 +86,12 @@ impl LocalCertificates {
     /// # Errors
     /// [`RootError`] if the cluster's root cannot be used.
     pub fn of(&self, facts: &Facts, name: &str) -> Result<Option<Arc<CertifiedKey>>, RootError> {
-        let is_local = || facts.settings().is_some_and(|settings| is_local(&settings.base_domain));
-        let authority = match name.ends_with(FLYCAST_SUFFIX) {
-            true => facts.private_authority(),
-            false => facts.app_authority().filter(|_| is_local()),
+        let authority = if name.ends_with(FLYCAST_SUFFIX) {
+            facts.private_authority()
+        } else if facts.settings().is_some_and(|settings| is_local(&settings.base_domain)) {
+            facts.app_authority()
+        } else {
+            None
         };
         let Some(authority) = authority else { return Ok(None) };
         let is_current =
@@ -90,7 +99,8 @@ impl LocalCertificates {
         if let Some(cached) = self.cached.load().get(name).filter(is_current) {
             return Ok(Some(Arc::clone(&cached.key)));
         }
-        let issued = self.load_key(self.root(authority)?.1.certify(name)?)?;
+        let root = self.root(authority)?;
+        let issued = self.load_key(root.ca.certify(name)?)?;
         let issued = Arc::new(IssuedCertificate { issuer: Some(Arc::clone(authority)), ..issued });
         self.cached.rcu(|cached| {
             let cached = if cached.len() < MAX_CACHED { OrdMap::clone(cached) } else { OrdMap::new() };
@@ -109,7 +119,9 @@ impl LocalCertificates {
             false => facts.app_authority(),
         };
         let Some(authority) = authority else { return Ok(None) };
-        Ok(Some(self.load_key(self.root(authority)?.1.certify_expired(name)?)?.key))
+        let root = self.root(authority)?;
+        let issued = self.load_key(root.ca.certify_expired(name)?)?;
+        Ok(Some(issued.key))
     }
 
     /// Returns a self-signed certificate, which is the same for all callers.
@@ -122,11 +134,12 @@ impl LocalCertificates {
         Ok(Arc::clone(&issued.key))
     }
 
-    fn root(&self, authority: &Arc<AppAuthority>) -> Result<Arc<(Arc<AppAuthority>, RootCa)>, RootError> {
-        if let Some(root) = self.root.load_full().filter(|root| root.0 == *authority) {
+    fn root(&self, authority: &Arc<AppAuthority>) -> Result<Arc<OpenedRoot>, RootError> {
+        if let Some(root) = self.root.load_full().filter(|root| root.authority == *authority) {
             return Ok(root);
         }
-        let opened = Arc::new((Arc::clone(authority), RootCa::decrypt(authority, &self.data_key)?));
+        let ca = RootCa::decrypt(authority, &self.data_key)?;
+        let opened = Arc::new(OpenedRoot { authority: Arc::clone(authority), ca });
         self.root.store(Some(Arc::clone(&opened)));
         Ok(opened)
     }
