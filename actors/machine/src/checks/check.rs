@@ -19,13 +19,17 @@ pub enum Kind {
     /// The server accepts a connection.
     Tcp,
     /// The server answers a request with a status of 2xx. Redirects fail.
-    Http {
-        method: String,
-        path: String,
-        headers: Vec<CheckHeader>,
-        /// The TLS settings; plain HTTP when `None`.
-        tls: Option<Tls>,
-    },
+    Http(HttpRequest),
+}
+
+/// The request of an HTTP check.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct HttpRequest {
+    pub method: String,
+    pub path: String,
+    pub headers: Vec<CheckHeader>,
+    /// The TLS settings; plain HTTP when `None`.
+    pub tls: Option<Tls>,
 }
 
 /// How the certificate of an HTTPS server is verified.
@@ -142,7 +146,7 @@ fn http(name: &str, check: &Check) -> Result<Kind, MachineError> {
             return Err(invalid(&format!("header {:?} can't be sent", header.name)));
         }
     }
-    Ok(Kind::Http { method, path, headers: check.headers.clone(), tls })
+    Ok(Kind::Http(HttpRequest { method, path, headers: check.headers.clone(), tls }))
 }
 
 /// Without `tls_server_name`, the name is that of the `Host` header.

@@ -17,7 +17,7 @@ use tokio::time::{Instant, timeout_at};
 use tokio_rustls::TlsConnector;
 
 use super::any_certificate::AcceptAnyCertificate;
-use super::check::{Failure, Kind, Tls};
+use super::check::{Failure, HttpRequest, Kind, Tls};
 
 /// The longest body, in bytes, that becomes part of the check's output. A longer one is left out.
 const MAX_BODY: usize = 4 << 10;
@@ -41,8 +41,8 @@ impl Prober {
 
     fn with_roots(kind: Kind, timeout: Duration, roots: impl FnOnce() -> RootCertStore) -> Self {
         let connector = match &kind {
-            Kind::Http { tls: Some(tls), .. } => Some(connector(tls, roots)),
-            Kind::Http { tls: None, .. } | Kind::Tcp => None,
+            Kind::Http(HttpRequest { tls: Some(tls), .. }) => Some(connector(tls, roots)),
+            Kind::Http(HttpRequest { tls: None, .. }) | Kind::Tcp => None,
         };
         Self { kind, timeout, connector, accepts_private: false, is_http2: false }
     }
@@ -80,13 +80,20 @@ impl Prober {
                 false => Failure::NotListening(format!("connect to {address}: {error}")),
             },
         )?;
-        let Kind::Http { method, path, tls, .. } = &self.kind else {
+        let Kind::Http(check) = &self.kind else {
             return Ok(format!("connect to {address}: ok"));
         };
+        let HttpRequest { method, path, tls, .. } = check;
         let bad = |what: &str| Failure::Unhealthy(format!("{method} {path}: {what}"));
         let (Some(connector), Some(tls)) = (&self.connector, tls) else {
             return self
-                .send_request(Box::new(stream), self.is_http2.then_some(Scheme::HTTP), address, deadline)
+                .send_request(
+                    check,
+                    Box::new(stream),
+                    self.is_http2.then_some(Scheme::HTTP),
+                    address,
+                    deadline,
+                )
                 .await;
         };
         let name = tls.name.clone().unwrap_or_else(|| ServerName::from(address.ip()));
@@ -97,20 +104,20 @@ impl Prober {
             .map_err(timeout_error)?;
         let tls_stream = tls_stream.map_err(|error| bad(&format!("TLS with {server_name}: {error}")))?;
         let is_http2 = tls_stream.get_ref().1.alpn_protocol() == Some(b"h2");
-        self.send_request(Box::new(tls_stream), is_http2.then_some(Scheme::HTTPS), address, deadline).await
+        self.send_request(check, Box::new(tls_stream), is_http2.then_some(Scheme::HTTPS), address, deadline)
+            .await
     }
 
     /// Sends the request over HTTP/2 with `http2_scheme`, or without it over HTTP/1.1.
     async fn send_request(
         &self,
+        check: &HttpRequest,
         stream: Box<dyn Stream>,
         http2_scheme: Option<Scheme>,
         address: SocketAddr,
         deadline: Instant,
     ) -> Result<String, Failure> {
-        let Kind::Http { method, path, headers, .. } = &self.kind else {
-            return Ok(String::new());
-        };
+        let HttpRequest { method, path, headers, .. } = check;
         let bad = |what: &str| Failure::Unhealthy(format!("{method} {path}: {what}"));
         let timeout_error =
             |_| Failure::Unhealthy(format!("no answer within {} ms", self.timeout.as_millis()));
@@ -202,7 +209,7 @@ mod tests {
     }
 
     fn http() -> Kind {
-        Kind::Http { method: "GET".into(), path: "/up".into(), headers: vec![], tls: None }
+        Kind::Http(HttpRequest { method: "GET".into(), path: "/up".into(), headers: vec![], tls: None })
     }
 
     async fn probe(kind: &Kind, address: SocketAddr, timeout: Duration) -> Result<String, Failure> {
@@ -301,7 +308,8 @@ mod tests {
         let probe = async |name: Option<&'static str>, verify: bool, roots: Option<RootCertStore>| {
             let name = name.map(|name| ServerName::try_from(name).unwrap());
             let tls = Some(Tls { name, verify });
-            let kind = Kind::Http { method: "GET".into(), path: "/".into(), headers: vec![], tls };
+            let kind =
+                Kind::Http(HttpRequest { method: "GET".into(), path: "/".into(), headers: vec![], tls });
             let prober = match roots {
                 Some(roots) => Prober::with_roots(kind, TEST_TIMEOUT, || roots),
                 None => Prober::new(kind, TEST_TIMEOUT),
@@ -321,7 +329,7 @@ mod tests {
         // A server that speaks no TLS.
         let (plain, _plain) = server("HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n").await;
         let tls = Some(Tls { name: None, verify: false });
-        let kind = Kind::Http { method: "GET".into(), path: "/up".into(), headers: vec![], tls };
+        let kind = Kind::Http(HttpRequest { method: "GET".into(), path: "/up".into(), headers: vec![], tls });
         assert!(matches!(
             Prober::new(kind, TEST_TIMEOUT).probe(&Upstream::External(plain), plain.into()).await,
             Err(Failure::Unhealthy(_))

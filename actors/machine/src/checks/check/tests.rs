@@ -15,7 +15,10 @@ fn service_check(json: &str) -> Result<Spec, MachineError> {
 fn defaults_are_applied_and_durations_are_clamped() {
     let spec = service_check(r#"{"type":"http"}"#).unwrap();
     assert_eq!((spec.interval.as_secs(), spec.timeout.as_secs(), spec.grace.as_secs()), (15, 2, 1));
-    assert_eq!(spec.kind, Kind::Http { method: "GET".into(), path: "/".into(), headers: vec![], tls: None });
+    assert_eq!(
+        spec.kind,
+        Kind::Http(HttpRequest { method: "GET".into(), path: "/".into(), headers: vec![], tls: None })
+    );
     assert_eq!((spec.name.as_str(), spec.port, spec.routing), ("servicecheck-00-http-8080", 8080, true));
     let spec =
         service_check(r#"{"type":"tcp","port":9,"interval":"10ms","timeout":"5m","grace_period":"0s"}"#)
@@ -60,7 +63,7 @@ fn tls_server_name_defaults_to_the_host_header() {
         .unwrap()
         .kind
     {
-        Kind::Http { tls, .. } => tls.unwrap(),
+        Kind::Http(HttpRequest { tls, .. }) => tls.unwrap(),
         Kind::Tcp => panic!("it is HTTP"),
     };
     let named = |name: &'static str| Some(ServerName::try_from(name).unwrap());
