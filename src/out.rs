@@ -12,7 +12,7 @@ use skein_telemetry::journal;
 
 use super::printable::{Colours, escape_json, printable, single_line};
 
-/// Writes a line of data, unless output is [`Muted`]. A closed pipe (`| head`) is not an error.
+/// Writes a line of data, unless output is [`MuteGuard`]. A closed pipe (`| head`) is not an error.
 pub(crate) fn data(line: &str) -> anyhow::Result<()> {
     write_data(&printable(line, Colours::Keep))
 }
@@ -64,20 +64,20 @@ pub(crate) fn set_note_listener(listener: impl Fn(&str) + Send + Sync + 'static)
     let _already_set = NOTE_LISTENER.set(Box::new(listener));
 }
 
-/// The number of [`Muted`] guards.
+/// The number of [`MuteGuard`] guards.
 static MUTED: AtomicUsize = AtomicUsize::new(0);
 
 /// Hides the output of [`data`], [`json`] and [`note`] until it is dropped. Used by commands that run other commands.
 #[derive(Debug)]
-pub(crate) struct Muted(());
+pub(crate) struct MuteGuard(());
 
 /// Hides output until the returned value is dropped.
-pub(crate) fn mute() -> Muted {
+pub(crate) fn mute() -> MuteGuard {
     MUTED.fetch_add(1, Ordering::Relaxed);
-    Muted(())
+    MuteGuard(())
 }
 
-impl Drop for Muted {
+impl Drop for MuteGuard {
     fn drop(&mut self) {
         MUTED.fetch_sub(1, Ordering::Relaxed);
     }
@@ -87,14 +87,14 @@ pub(crate) fn is_muted() -> bool {
     MUTED.load(Ordering::Relaxed) > 0
 }
 
-/// Writes a message for users, unless output is [`Muted`]. Errors are ignored, because stderr may be closed.
+/// Writes a message for users, unless output is [`MuteGuard`]. Errors are ignored, because stderr may be closed.
 pub(crate) fn note(message: &str) {
     if !is_muted() {
         announce(message);
     }
 }
 
-/// Writes a message for users, also while other output is [`Muted`].
+/// Writes a message for users, also while other output is [`MuteGuard`].
 pub(crate) fn announce(message: &str) {
     if let Some(listener) = NOTE_LISTENER.get() {
         listener(message);

@@ -31,7 +31,7 @@ pub(crate) enum ServerCommand {
     Init(Box<setup::InitArgs>),
     /// Adds a server to the cluster; or gives the node on it a new address
     Add(config::ServerArgs),
-    /// Replaces the program on one server after the other, and stops at the first failure
+    /// Replaces the binary on one server after the other, and stops at the first failure
     Upgrade(upgrade::UpgradeArgs),
     /// Takes a server out of the cluster, and uninstalls Skein from it
     Remove(remove::RemoveArgs),

@@ -19,7 +19,7 @@ use crate::history::{Export, FaultEventJson, History};
 use crate::lookup;
 use crate::node_faults::AffectedMachine;
 use crate::rules::rules;
-use crate::told::Told;
+use crate::sent_faults::SentFaults;
 
 /// The pause before faults that could not be set are sent again.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -34,7 +34,7 @@ struct Inner {
     table: Mutex<Table>,
     /// The faults that were last sent to each node. The lock serializes changes.
     applied: tokio::sync::Mutex<AppliedFaults>,
-    told: tokio::sync::Mutex<Told>,
+    sent_faults: tokio::sync::Mutex<SentFaults>,
     tasks: Mutex<JoinSet<()>>,
     /// Each change of [`Faults::uninterrupted`] holds a receiver until it is complete.
     changes_in_progress: watch::Sender<()>,
@@ -80,7 +80,7 @@ impl Faults {
         let inner = Arc::new(Inner {
             testbed,
             table: Mutex::new(Table { last: 0, active: BTreeMap::new(), history: History::new(export) }),
-            told: tokio::sync::Mutex::default(),
+            sent_faults: tokio::sync::Mutex::default(),
             applied: tokio::sync::Mutex::default(),
             tasks: Mutex::default(),
             changes_in_progress: watch::Sender::new(()),
@@ -147,13 +147,13 @@ impl Faults {
 
     /// Tells the nodes what they do not know yet about the faults.
     async fn tell_nodes(&self) {
-        let mut told = self.0.told.lock().await;
+        let mut sent_faults = self.0.sent_faults.lock().await;
         let nodes = self.0.testbed.nodes();
         let news = self.with(|table| {
             table.remove_ended(&nodes);
             table.history.news(&specs(&nodes))
         });
-        told.update(&self.0.testbed, &nodes, news).await;
+        sent_faults.update(&self.0.testbed, &nodes, news).await;
     }
 
     /// Injects a fault. Returns when the node is dead, paused, drained or restarted, or when all running

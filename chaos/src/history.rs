@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use serde::Serialize;
 use skein_events::{Event, EventKind, SpanRef};
-use skein_model::event::{FaultNews, KnownFault, Link};
+use skein_model::event::{FaultUpdate, KnownFault, Link};
 use skein_model::{MachineId, NodeName};
 use skein_testbed::NodeSpec;
 
@@ -124,9 +124,10 @@ impl History {
     }
 
     /// What each of the nodes has to know.
-    pub(crate) fn news(&self, nodes: &[NodeSpec]) -> Vec<FaultNews> {
+    pub(crate) fn news(&self, nodes: &[NodeSpec]) -> Vec<FaultUpdate> {
         let listed = self.events.iter().rev().filter(|event| event.kind.is_listed()).take(MAX_NEWS);
-        let mut news = vec![FaultNews { faults: Vec::new(), events: listed.cloned().collect() }; nodes.len()];
+        let mut news =
+            vec![FaultUpdate { faults: Vec::new(), events: listed.cloned().collect() }; nodes.len()];
         for traced in self.faults.values() {
             for (news, nodes) in news.iter_mut().zip(affected_nodes(&traced.fault, nodes)) {
                 news.faults.push(KnownFault {
@@ -200,7 +201,7 @@ mod tests {
         let fault: Fault = "partition iad nrt --one-way".parse().unwrap();
         let id = history.begin(1, fault.clone(), Vec::new(), 1_000);
         let peers =
-            |news: FaultNews| news.faults[0].nodes.iter().map(ToString::to_string).collect::<String>();
+            |news: FaultUpdate| news.faults[0].nodes.iter().map(ToString::to_string).collect::<String>();
         assert_eq!(history.news(&nodes).into_iter().map(peers).collect::<Vec<_>>(), ["nrt-1", "", "iad-1"]);
 
         history.on_injected(1, &fault, None, 2_000);

@@ -30,7 +30,7 @@ pub mod report;
 mod rules;
 mod run;
 mod scenario;
-mod told;
+mod sent_faults;
 mod units;
 mod verdict;
 

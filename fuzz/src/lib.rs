@@ -13,7 +13,7 @@ use skein_app_config::load;
 use skein_app_config::machine_config;
 use skein_model::domain::ExpectedRecords;
 use skein_model::domain::Records;
-use skein_model::domain::Trouble;
+use skein_model::domain::CertificateProblem;
 use skein_model::facts::AddressKind;
 use skein_edge::protocol::head_scanner::HeadFault;
 use skein_edge::protocol::head_scanner::HeadScanner;
@@ -388,7 +388,7 @@ pub fn host_name(bytes: &[u8]) {
         assert!(proof.is_none() || has_own_record, "{records:?}");
         let trouble = expected.trouble(&records);
         assert_eq!(trouble.is_none(), proof.is_some() && !expected.possible_challenges(&records).is_empty());
-        for trouble in trouble.into_iter().chain([Trouble::of_problem(&text, &text)]) {
+        for trouble in trouble.into_iter().chain([CertificateProblem::of_problem(&text, &text)]) {
             let output = format!("{}{}", trouble.message(&expected), trouble.remedy(&expected));
             assert!(output.chars().count() < 6_000 && !output.contains('\n'));
         }

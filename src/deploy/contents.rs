@@ -15,7 +15,7 @@ use skein_node::host_id;
 
 use super::args::Deploy;
 use super::environment::environment_in;
-use super::origin::{self, Origin, Situation};
+use super::origin::{self, DeployCircumstances, Origin};
 use super::plan::{self, Configs};
 use super::project::Project;
 use super::sources::Sources;
@@ -226,12 +226,14 @@ fn origin_of(
         (Some(origin), Ok(_)) => Ok(origin),
         (None, Err(refusal)) if options.build_only => Err(refusal),
         (None, Err(_)) => Ok(Origin::InPlace),
-        (None, Ok(_)) if options.asks_for_build() || options.build_only => Ok(origin::choose(Situation {
-            names_image: names_image(sources.file),
-            has_dockerfile: sources.dockerfile().is_some() || options.asks_for_build(),
-            ..Situation::default()
-        })),
-        (None, Ok(_)) => Ok(origin::choose(Situation {
+        (None, Ok(_)) if options.asks_for_build() || options.build_only => {
+            Ok(origin::choose(DeployCircumstances {
+                names_image: names_image(sources.file),
+                has_dockerfile: sources.dockerfile().is_some() || options.asks_for_build(),
+                ..DeployCircumstances::default()
+            }))
+        }
+        (None, Ok(_)) => Ok(origin::choose(DeployCircumstances {
             is_local,
             has_commands: project.is_some(),
             has_programs: project.is_some_and(|project| project.has_programs(sources.file)),

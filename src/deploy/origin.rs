@@ -17,7 +17,7 @@ pub(crate) enum Origin {
 
 /// What decides for a deploy without `--build`, `--copy` and `--image`.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Situation {
+pub(super) struct DeployCircumstances {
     /// Whether all nodes see the files of this host.
     pub(super) is_local: bool,
     /// Whether each process group has a command without an image.
@@ -30,14 +30,16 @@ pub(super) struct Situation {
     pub(super) has_dockerfile: bool,
 }
 
-pub(super) fn choose(situation: Situation) -> Origin {
+pub(super) fn choose(situation: DeployCircumstances) -> Origin {
     match situation {
-        Situation { is_local: true, has_programs: true, .. }
-        | Situation { is_local: false, has_commands: true, has_run_in_place: true, .. } => Origin::InPlace,
-        Situation { names_image: true, .. } => Origin::Image,
-        Situation { has_dockerfile: true, .. } => Origin::Build,
-        Situation { is_local: true, .. } => Origin::InPlace,
-        Situation { is_local: false, .. } => Origin::Copy,
+        DeployCircumstances { is_local: true, has_programs: true, .. }
+        | DeployCircumstances { is_local: false, has_commands: true, has_run_in_place: true, .. } => {
+            Origin::InPlace
+        }
+        DeployCircumstances { names_image: true, .. } => Origin::Image,
+        DeployCircumstances { has_dockerfile: true, .. } => Origin::Build,
+        DeployCircumstances { is_local: true, .. } => Origin::InPlace,
+        DeployCircumstances { is_local: false, .. } => Origin::Copy,
     }
 }
 
@@ -56,18 +58,22 @@ mod tests {
 
     #[test]
     fn laptop_runs_in_place_what_it_can_and_servers_keep_their_folders() {
-        let command = Situation { has_commands: true, has_programs: true, ..Situation::default() };
-        let docker = Situation { has_dockerfile: true, ..command };
+        let command =
+            DeployCircumstances { has_commands: true, has_programs: true, ..DeployCircumstances::default() };
+        let docker = DeployCircumstances { has_dockerfile: true, ..command };
         let cases = [
-            (Situation { is_local: true, ..docker }, Origin::InPlace),
-            (Situation { is_local: true, has_programs: false, ..docker }, Origin::Build),
-            (Situation { is_local: true, has_programs: false, ..command }, Origin::InPlace),
-            (Situation { is_local: true, names_image: true, ..Situation::default() }, Origin::Image),
+            (DeployCircumstances { is_local: true, ..docker }, Origin::InPlace),
+            (DeployCircumstances { is_local: true, has_programs: false, ..docker }, Origin::Build),
+            (DeployCircumstances { is_local: true, has_programs: false, ..command }, Origin::InPlace),
+            (
+                DeployCircumstances { is_local: true, names_image: true, ..DeployCircumstances::default() },
+                Origin::Image,
+            ),
             (docker, Origin::Build),
             (command, Origin::Copy),
-            (Situation { names_image: true, ..docker }, Origin::Image),
-            (Situation { has_run_in_place: true, has_programs: false, ..docker }, Origin::InPlace),
-            (Situation { has_run_in_place: true, has_commands: false, ..docker }, Origin::Build),
+            (DeployCircumstances { names_image: true, ..docker }, Origin::Image),
+            (DeployCircumstances { has_run_in_place: true, has_programs: false, ..docker }, Origin::InPlace),
+            (DeployCircumstances { has_run_in_place: true, has_commands: false, ..docker }, Origin::Build),
         ];
         for (situation, origin) in cases {
             assert_eq!(choose(situation), origin, "{situation:?}");

@@ -12,7 +12,7 @@ use skein_model::isolation::{self, IsolationChoice};
 use skein_model::region::{RegionCode, Regions};
 use skein_node::config::EgressPool;
 use skein_telemetry::collector_url;
-use skein_testbed::{AcmeOptions, ClusterName, Kept, LaunchOptions, NodeSpec};
+use skein_testbed::{AcmeOptions, ClusterName, LaunchOptions, NodeSpec, StoppedTestbed};
 
 use crate::local_authority;
 
@@ -122,7 +122,7 @@ impl ClusterArgs {
     pub(super) fn nodes(
         &self,
         primary: Option<RegionCode>,
-        kept: Option<&Kept>,
+        kept: Option<&StoppedTestbed>,
     ) -> anyhow::Result<Vec<NodeSpec>> {
         let regions = Regions::default();
         let nodes = match (self.nodes, &self.regions, kept) {
@@ -142,7 +142,7 @@ impl ClusterArgs {
     }
 
     /// A stopped testbed keeps its isolation, on which the owners of its volumes depend.
-    pub(super) fn isolation(&self, kept: Option<&Kept>) -> anyhow::Result<IsolationChoice> {
+    pub(super) fn isolation(&self, kept: Option<&StoppedTestbed>) -> anyhow::Result<IsolationChoice> {
         let kept = kept.map(|kept| kept.isolation);
         Ok(match (self.isolation.unwrap_or(Isolation::Auto), kept) {
             (Isolation::Auto, None) => IsolationChoice::Auto,

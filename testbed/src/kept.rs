@@ -14,7 +14,7 @@ use crate::spec::NodeSpec;
 
 /// What a stopped testbed consists of.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Kept {
+pub struct StoppedTestbed {
     /// The first one has created the cluster.
     pub nodes: Vec<NodeSpec>,
     pub isolation: Isolation,
@@ -40,7 +40,7 @@ impl ClusterDir {
     ///
     /// # Errors
     /// If its files are damaged.
-    pub fn kept(&self) -> Result<Option<Kept>, TestbedError> {
+    pub fn kept(&self) -> Result<Option<StoppedTestbed>, TestbedError> {
         if !self.is_kept() {
             return Ok(None);
         }
@@ -57,7 +57,7 @@ impl ClusterDir {
             isolation = settings.remove("isolation").and_then(|isolation| isolation.try_into().ok());
             nodes.push(NodeSpec { name, region });
         }
-        Ok(Some(Kept { nodes, isolation: isolation.ok_or_else(damaged)? }))
+        Ok(Some(StoppedTestbed { nodes, isolation: isolation.ok_or_else(damaged)? }))
     }
 }
 

@@ -31,7 +31,7 @@ pub use down::{DownResult, end, stop};
 pub use error::TestbedError;
 pub use front::{Front, refusal};
 pub use home::{ClusterDir, ClusterName, Home, InvalidName, Lock, LockError, REMOVE_SUBCOMMAND};
-pub use kept::Kept;
+pub use kept::StoppedTestbed;
 pub use launch::{Latency, LaunchOptions};
 pub use node::{AcmeOptions, NODE_LOG, NodeView, ProcessState};
 pub use otlp::{Collector, CollectorError, Store, StoreLimits, Viewer};

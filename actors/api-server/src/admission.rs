@@ -15,7 +15,7 @@ use skein_api_types::ASK_ANOTHER_NODE;
 use skein_clock as clock;
 use skein_model::AppId;
 use skein_node::FromPeer;
-use skein_storage::registry::{Outdated, Trouble};
+use skein_storage::registry::{Outdated, ReplicationProblem};
 use tokio::time::{Instant, sleep};
 
 use super::ApiState;
@@ -77,7 +77,7 @@ pub(super) async fn admit(
         is_safe: request.method().is_safe(),
         from_peer: request.extensions().get::<FromPeer>().is_some(),
     };
-    let is_full = !call.from_peer && matches!(Doubt::of(&state), Some(Doubt::Disk(_)));
+    let is_full = !call.from_peer && matches!(StaleReason::of(&state), Some(StaleReason::Disk(_)));
     let referral = is_full.then_some([(ASK_ANOTHER_NODE, "1")]);
     let caller = match authenticate(&state, call, request.headers()).await {
         Ok(caller) => caller,
@@ -105,31 +105,31 @@ async fn authenticate(state: &ApiState, call: Call, headers: &HeaderMap) -> Resu
     let deadline = Instant::now() + START_TIMEOUT;
     loop {
         // The doubt is read first: facts that are read later are at least as new.
-        let doubt = Doubt::of(state);
+        let stale_reason = StaleReason::of(state);
         let caller = Caller::authenticate(state, headers)
             .or_else(|refusal| Caller::from_local_token(state, headers, call.from_peer).ok_or(refusal));
         // An unknown token may only be too new for this node.
-        match doubt
-            .filter(|doubt| !caller.as_ref().is_ok_and(|caller| call.is_admitted_despite(doubt, caller)))
-        {
+        match stale_reason.filter(|stale_reason| {
+            !caller.as_ref().is_ok_and(|caller| call.is_admitted_despite(stale_reason, caller))
+        }) {
             None => return caller,
-            Some(Doubt::Outdated(Outdated::Starting)) if Instant::now() < deadline => {
+            Some(StaleReason::Outdated(Outdated::Starting)) if Instant::now() < deadline => {
                 sleep(START_CHECK_INTERVAL).await
             }
-            Some(doubt) => return Err(doubt.refusal(state)),
+            Some(stale_reason) => return Err(stale_reason.refusal(state)),
         }
     }
 }
 
 /// Why this node may not know of a revocation.
 #[derive(Debug)]
-enum Doubt {
+enum StaleReason {
     /// The node can't store changes, so the other nodes should take the calls.
-    Disk(Trouble),
+    Disk(ReplicationProblem),
     Outdated(Outdated),
 }
 
-impl Doubt {
+impl StaleReason {
     fn of(state: &ApiState) -> Option<Self> {
         let registry = &state.node().registry;
         // The only node of a cluster is never behind another one.
@@ -156,15 +156,17 @@ struct Call {
 }
 
 impl Call {
-    fn is_admitted_despite(self, doubt: &Doubt, caller: &Caller) -> bool {
+    fn is_admitted_despite(self, stale_reason: &StaleReason, caller: &Caller) -> bool {
         let is_operator = caller.is_operator();
-        match doubt {
+        match stale_reason {
             _ if is_operator && self.rule.repairs => true,
             // Another node has checked the token of a call that it forwards.
-            Doubt::Disk(_) => (is_operator || self.from_peer) && (self.is_safe || self.rule.frees_space),
+            StaleReason::Disk(_) => {
+                (is_operator || self.from_peer) && (self.is_safe || self.rule.frees_space)
+            }
             // A program in a Machine has no token that could be revoked. Another node has checked the operator's token
             // against a cluster store that it trusts.
-            Doubt::Outdated(_) => {
+            StaleReason::Outdated(_) => {
                 caller.machine_app.is_some()
                     || (is_operator && (self.is_safe || self.rule.reads || self.from_peer))
             }
@@ -215,11 +217,13 @@ impl Grant {
                 sleep(REVOCATION_GRACE).await;
                 return ApiError::unauthenticated();
             }
-            if let Some(doubt) = Doubt::of(state).filter(|doubt| !call.is_admitted_despite(doubt, caller)) {
+            if let Some(stale_reason) =
+                StaleReason::of(state).filter(|stale_reason| !call.is_admitted_despite(stale_reason, caller))
+            {
                 if state.facts().node(state.node().number).is_none() {
                     sleep(REMOVAL_GRACE).await;
                 }
-                return doubt.refusal(state);
+                return stale_reason.refusal(state);
             }
         }
     }
@@ -264,11 +268,11 @@ mod tests {
     use super::*;
 
     /// Returns whether the operator, an organization and a program in a Machine are admitted.
-    fn admitted(doubt: &Doubt, call: Call) -> [bool; 3] {
+    fn admitted(stale_reason: &StaleReason, call: Call) -> [bool; 3] {
         let org = Scope::Org(OrgId(Ulid(1)));
         [(Scope::Cluster, None), (org, None), (org, Some(AppId(Ulid(2))))].map(|(scope, machine_app)| {
             call.is_admitted_despite(
-                doubt,
+                stale_reason,
                 &Caller {
                     scope,
                     read_only: false,
@@ -305,8 +309,8 @@ mod tests {
         let read = Call { is_safe: true, ..change };
         let forwarded = Call { from_peer: true, ..change };
         let repair = Call { rule: Rule { repairs: true, ..rule }, ..change };
-        let behind = Doubt::Outdated(Outdated::Behind(Duration::ZERO));
-        let full = Doubt::Disk(Trouble::DiskFull);
+        let behind = StaleReason::Outdated(Outdated::Behind(Duration::ZERO));
+        let full = StaleReason::Disk(ReplicationProblem::DiskFull);
         assert_eq!(admitted(&behind, change), [false, false, true]);
         for call in [read, forwarded, repair] {
             assert_eq!(admitted(&behind, call), [true, false, true], "{call:?}");

@@ -23,7 +23,7 @@ use skein_model::machine::FOLDER_KEY;
 use skein_model::service::ServicePorts;
 use skein_model::{NodeName, TokenId};
 use skein_node::ApiTask;
-use skein_releases::record::{Request, Survey, next_number};
+use skein_releases::record::{AppReport, Request, next_number};
 use skein_releases::{TargetError, controller, driver};
 use skein_storage::registry::Registry as _;
 
@@ -174,7 +174,7 @@ async fn begin(
     let own = state.node().number;
     // These facts match the survey: a node may catch up after it has answered.
     let mut before = Arc::clone(&facts);
-    let survey = Survey::of(&NodeFleet::of_caller(&state, app.id, headers)).await;
+    let survey = AppReport::of(&NodeFleet::of_caller(&state, app.id, headers)).await;
     let survey = survey.map_err(|error| ApiError::unavailable(error.to_string()))?;
     if let Some(adoption) = survey.adopt(&facts, app.id, own).map_err(|error| refusal(&state, error))? {
         state.propose(adoption).await?;

@@ -26,7 +26,7 @@ use tokio_util::io::ReaderStream;
 use crate::error::BackupError;
 use crate::handle::Backups;
 use crate::requests::{Archive, Original, Outcome, Request, Transfer};
-use crate::store::Pieces;
+use crate::store::ObjectChunks;
 
 const COMPRESSION_LEVEL: i32 = 1;
 /// An archive of up to this size may take from the disk's reserve, so that a node which is short of space can still
@@ -34,9 +34,9 @@ const COMPRESSION_LEVEL: i32 = 1;
 const SMALL_BYTES: u64 = 1 << 20;
 
 /// A file that leaves the reserve of its disk free.
-struct Frugal(File);
+struct FileWithReserve(File);
 
-impl Write for Frugal {
+impl Write for FileWithReserve {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         Disk::of(&self.0)?.check_room(bytes.len() as u64)?;
         self.0.write(bytes)
@@ -48,7 +48,8 @@ impl Write for Frugal {
 }
 
 fn compress<T>(path: &Path, pack: impl FnOnce(&mut dyn Write) -> io::Result<T>) -> io::Result<T> {
-    let mut compressed = BufWriter::new(zstd::Encoder::new(Frugal(File::create(path)?), COMPRESSION_LEVEL)?);
+    let mut compressed =
+        BufWriter::new(zstd::Encoder::new(FileWithReserve(File::create(path)?), COMPRESSION_LEVEL)?);
     let packed = pack(&mut compressed)?;
     compressed.into_inner().map_err(io::IntoInnerError::into_error)?.finish()?;
     Ok(packed)
@@ -220,7 +221,7 @@ impl Backups {
     pub(crate) async fn read(
         &self,
         Archive { node, name, size }: Archive,
-    ) -> Result<Pieces<'static>, BackupError> {
+    ) -> Result<ObjectChunks<'static>, BackupError> {
         if node == self.config.node {
             return read_file(self.path(name)).await;
         }
@@ -233,7 +234,7 @@ impl Backups {
     }
 
     /// Stores bytes as an archive of this node.
-    pub(crate) async fn spool(&self, mut pieces: Pieces<'_>) -> Result<Archive, BackupError> {
+    pub(crate) async fn spool(&self, mut pieces: ObjectChunks<'_>) -> Result<Archive, BackupError> {
         let mut archive = self.new_archive()?;
         let mut file = tokio::fs::File::create(self.path(archive.name)).await?;
         let written = async {
@@ -296,6 +297,6 @@ impl Backups {
     }
 }
 
-pub(crate) async fn read_file(path: PathBuf) -> Result<Pieces<'static>, BackupError> {
+pub(crate) async fn read_file(path: PathBuf) -> Result<ObjectChunks<'static>, BackupError> {
     Ok(ReaderStream::with_capacity(tokio::fs::File::open(path).await?, 1 << 20).err_into().boxed())
 }

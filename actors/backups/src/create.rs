@@ -17,14 +17,14 @@ use crate::cipher::{PublicKey, sealed_size};
 use crate::error::BackupError;
 use crate::handle::{Backups, Destination};
 use crate::requests::{Original, Outcome, Request};
-use crate::s3::Patience;
+use crate::s3::RetryLimit;
 use crate::store::{Store, folder_of, one_piece};
 
 /// The longest reason for a failure that the cluster store keeps, in characters.
 const MAX_REASON: usize = 1_000;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Occasion {
+pub(crate) enum BackupTrigger {
     Request,
     /// Until the next backup is due, the schedule only closes the gaps of the last one.
     Schedule,
@@ -47,14 +47,14 @@ struct Draft<'a> {
 impl Backups {
     /// Makes a backup, removes old ones, and records the result in the cluster store.
     pub async fn create(&self) -> Result<BackupJson, BackupError> {
-        self.create_on(Occasion::Request).await.map(|summary| summary.backup)
+        self.create_on(BackupTrigger::Request).await.map(|summary| summary.backup)
     }
 
-    pub(crate) async fn create_on(&self, occasion: Occasion) -> Result<Summary, BackupError> {
+    pub(crate) async fn create_on(&self, trigger: BackupTrigger) -> Result<Summary, BackupError> {
         let _busy = self.busy.lock().await;
         let (plan, destination) = self.destination()?;
         let event = skein_events::event(EventKind::Backup, "a backup of the cluster is made");
-        let result = self.write(&plan, destination, occasion).await;
+        let result = self.write(&plan, destination, trigger).await;
         let failure = match result.as_ref().map(|summary| &summary.backup) {
             Ok(backup) if backup.gaps.is_empty() => None,
             Ok(backup) => Some(format!("it has gaps: {}", backup.gaps.join("; "))),
@@ -76,20 +76,20 @@ impl Backups {
         &self,
         plan: &BackupPlan,
         destination: Destination,
-        occasion: Occasion,
+        trigger: BackupTrigger,
     ) -> Result<Summary, BackupError> {
         if let Some(outdated) = self.config.registry.outdated() {
             return Err(BackupError::Unavailable(self.config.registry.explain(&outdated)));
         }
         let key = destination.key;
-        let store = &Store::create(&destination.store, Patience::Minutes)?;
+        let store = &Store::create(&destination.store, RetryLimit::Minutes)?;
         let mut earlier = store.summaries().await?;
         earlier.retain(|summary| summary.backup.key_id == key.id() && !summary.parts.is_empty());
         let previous = earlier.pop().unwrap_or_default();
         let now_ms = clock::unix_ms();
         let round = previous.round_ms..previous.round_ms.saturating_add(plan.interval_ms.unwrap_or(0));
         let is_retry =
-            occasion == Occasion::Schedule && !previous.backup.gaps.is_empty() && round.contains(&now_ms);
+            trigger == BackupTrigger::Schedule && !previous.backup.gaps.is_empty() && round.contains(&now_ms);
         let id = backup_id(now_ms);
         let draft = Draft {
             backups: self,
@@ -109,7 +109,8 @@ impl Backups {
         }
         let mut result = draft.write(&facts, now_ms).await;
         // Also after a failure, so that a lower `--keep` makes room in a store that is full.
-        if let Err(error) = self.prune(store, &self.vault(store, key)?, plan.keep as usize, &id).await {
+        if let Err(error) = self.prune(store, &self.repositories(store, key)?, plan.keep as usize, &id).await
+        {
             let warning = format!("old backups were not removed: {error}");
             tracing::warn!("{warning}");
             result.iter_mut().for_each(|summary| summary.backup.warning = Some(warning.clone()));
@@ -186,7 +187,7 @@ impl Draft<'_> {
                 .await;
         }
         let request = Request::Save {
-            vault: self.backups.vault(self.store, self.key)?,
+            repositories: self.backups.repositories(self.store, self.key)?,
             volume: volume.id.clone(),
             backup: self.id.clone(),
             parent: earlier.and_then(|object| StoredCopy::named(&object.name)),

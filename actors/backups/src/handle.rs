@@ -23,8 +23,8 @@ use skein_storage::registry::RaftRegistry;
 use crate::cipher::PublicKey;
 use crate::error::BackupError;
 use crate::jobs::Jobs;
-use crate::requests::Vault;
-use crate::s3::Patience;
+use crate::requests::Repositories;
+use crate::s3::RetryLimit;
 use crate::schedule::{maker, trouble};
 use crate::store::{Store, folder_of};
 
@@ -118,14 +118,14 @@ impl Backups {
     pub(crate) fn store_or_own(
         &self,
         store: Option<BackupStore>,
-        patience: Patience,
+        patience: RetryLimit,
     ) -> Result<Store, BackupError> {
         Store::open(&store.map_or_else(|| self.destination().map(|(_, own)| own.store), Ok)?, patience)
     }
 
     /// For other nodes, which reach a directory through this one.
-    pub(crate) fn vault(&self, store: &Store, key: PublicKey) -> Result<Vault, BackupError> {
-        Vault::new(&store.settings, self.config.node, key)
+    pub(crate) fn repositories(&self, store: &Store, key: PublicKey) -> Result<Repositories, BackupError> {
+        Repositories::new(&store.settings, self.config.node, key)
     }
 
     pub(crate) fn require_level(&self, level: u32, what: &str) -> Result<(), BackupError> {
@@ -213,7 +213,7 @@ impl Backups {
         if settings.session_token.is_some() {
             self.require_level(DISKS_LEVEL, "a session token")?;
         }
-        let store = Store::create(settings, Patience::Seconds)?;
+        let store = Store::create(settings, RetryLimit::Seconds)?;
         let probe = format!("{}/probe.{}", folder_of(key), clock::unix_ms());
         store.put(&probe, Vec::new()).await?;
         store.summaries().await?;
@@ -226,7 +226,7 @@ impl Backups {
     /// The backups in a store, by default that of the plan. The oldest comes first.
     pub async fn list(&self, store: Option<BackupStore>) -> Result<Vec<BackupJson>, BackupError> {
         Ok(self
-            .store_or_own(store, Patience::Seconds)?
+            .store_or_own(store, RetryLimit::Seconds)?
             .summaries()
             .await?
             .into_iter()

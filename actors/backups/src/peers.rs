@@ -89,20 +89,20 @@ impl Backups {
                 let bytes = codec::encode(&NodeMachines(machines.export()?));
                 return self.spool(one_piece(bytes)).await.map(Outcome::Packed);
             }
-            Request::Save { vault, volume, backup, parent } => {
-                return self.save(&vault, volume, backup, parent).await.map(Outcome::Saved);
+            Request::Save { repositories, volume, backup, parent } => {
+                return self.save(&repositories, volume, backup, parent).await.map(Outcome::Saved);
             }
             Request::Discard(archive) => tokio::fs::remove_file(self.path(archive.name)).await?,
             Request::FetchAhead(transfer) => self.fetch_ahead(transfer).await?,
             Request::AddVolume(volume, archive) => {
                 self.register(self.unpack(archive, &volume).await?, volume).await?
             }
-            Request::Load { vault, copy, password, volume } => {
-                self.register(self.load(&vault, copy, password, &volume).await?, volume).await?;
+            Request::Load { repositories, copy, password, volume } => {
+                self.register(self.load(&repositories, copy, password, &volume).await?, volume).await?;
             }
             Request::AddMachine(machine) => machines.import(&machine).await?,
-            Request::Prune { vault, volume, needed, released } => {
-                self.prune_repository(&vault, volume, &needed, &released).await?;
+            Request::Prune { repositories, volume, needed, released } => {
+                self.prune_repository(&repositories, volume, &needed, &released).await?;
             }
             Request::Retire(copy) => self.retire(copy).await?,
         }

@@ -10,7 +10,7 @@ use crate::catalog::{StoredCopy, UNLISTED, repositories_of, summary_path, volume
 use crate::cipher::PublicKey;
 use crate::error::BackupError;
 use crate::handle::Backups;
-use crate::requests::{Request, Vault};
+use crate::requests::{Repositories, Request};
 use crate::retention;
 use crate::store::{Store, folder_of};
 
@@ -41,23 +41,23 @@ impl Backups {
     pub(crate) async fn prune(
         &self,
         store: &Store,
-        vault: &Vault,
+        repositories: &Repositories,
         keep: usize,
         newest: &str,
     ) -> Result<(), BackupError> {
         let facts = self.facts();
         let Some(listed) =
-            store.remove_backups(vault.key, keep, &wanted_copies(&facts, keep), newest).await?
+            store.remove_backups(repositories.key, keep, &wanted_copies(&facts, keep), newest).await?
         else {
             return Ok(());
         };
-        let mut result = store.remove_unneeded(vault.key, &listed).await;
+        let mut result = store.remove_unneeded(repositories.key, &listed).await;
         let released = &listed.released - &listed.needed;
         for volume in BTreeSet::from_iter(copies(&released).map(|copy| copy.volume)) {
             let Some(node) = facts.volume(&volume).map(|volume| volume.node) else { continue };
             let of_volume = |names| copies(names).filter(|copy| copy.volume == volume).collect();
             let request = Request::Prune {
-                vault: vault.clone(),
+                repositories: repositories.clone(),
                 needed: of_volume(&listed.needed),
                 released: of_volume(&released),
                 volume,
@@ -142,7 +142,7 @@ mod tests {
     use super::*;
     use crate::catalog::{Object, Summary};
     use crate::cipher::BackupKey;
-    use crate::s3::Patience;
+    use crate::s3::RetryLimit;
     use crate::store::one_piece;
 
     async fn add(store: &Store, key: PublicKey, id: &str, names: &[&str], gaps: &[&str]) {
@@ -161,7 +161,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let location = folder.path().display().to_string();
         let store =
-            Store::open(&BackupStore { location, ..BackupStore::default() }, Patience::Seconds).unwrap();
+            Store::open(&BackupStore { location, ..BackupStore::default() }, RetryLimit::Seconds).unwrap();
         let [key, other] = [(); 2].map(|()| BackupKey::generate().public());
         add(&store, other, "0", &["foreign"], &[]).await;
         add(&store, key, "1", &["old", "shared"], &[]).await;

@@ -37,7 +37,7 @@ pub(crate) struct Archive {
 
 /// The repositories for one key in one store.
 #[derive(Clone, Serialize, Deserialize)]
-pub(crate) struct Vault {
+pub(crate) struct Repositories {
     /// A [`BackupStore`] as JSON.
     pub(crate) store: String,
     /// The node that has the store, if that is a directory.
@@ -45,7 +45,7 @@ pub(crate) struct Vault {
     pub(crate) key: PublicKey,
 }
 
-impl Vault {
+impl Repositories {
     pub(crate) fn new(store: &BackupStore, keeper: NodeNumber, key: PublicKey) -> Result<Self, BackupError> {
         Ok(Self { store: serde_json::to_string(store)?, keeper, key })
     }
@@ -78,20 +78,20 @@ pub(crate) enum Request {
     PackRest(Transfer),
     /// Adds a snapshot to the repository of a volume.
     Save {
-        vault: Vault,
+        repositories: Repositories,
         volume: VolumeId,
         backup: String,
         parent: Option<StoredCopy>,
     },
     /// Adds a volume to the node and to the cluster store. Only the node of the original needs no password.
     Load {
-        vault: Vault,
+        repositories: Repositories,
         copy: StoredCopy,
         password: Option<String>,
         volume: Volume,
     },
     Prune {
-        vault: Vault,
+        repositories: Repositories,
         volume: VolumeId,
         needed: Vec<StoredCopy>,
         released: Vec<StoredCopy>,

@@ -14,7 +14,7 @@ use crate::catalog::{Object, StoredCopy, blob_part};
 use crate::error::BackupError;
 use crate::handle::Backups;
 use crate::opened::Opened;
-use crate::requests::{Request, Vault};
+use crate::requests::{Repositories, Request};
 
 impl Backups {
     pub async fn restore(&self, request: RestoreBackup) -> Result<RestoredJson, BackupError> {
@@ -28,7 +28,7 @@ impl Backups {
     /// Lets the node of `volume` add it, with the files of the copy of an original.
     async fn add_volume(
         &self,
-        vault: &Vault,
+        repositories: &Repositories,
         backup: Option<&Opened>,
         (original, object): (&VolumeId, &Object),
         volume: Volume,
@@ -36,7 +36,10 @@ impl Backups {
         if let Some(copy) = StoredCopy::named(&object.name).filter(|copy| copy.volume == *original) {
             let password = backup.map(|backup| backup.key.password(copy.seal)).transpose()?;
             return self
-                .ask(volume.node, Request::Load { vault: vault.clone(), copy, password, volume })
+                .ask(
+                    volume.node,
+                    Request::Load { repositories: repositories.clone(), copy, password, volume },
+                )
                 .await
                 .map(drop);
         }

@@ -30,14 +30,14 @@ const FIRST_CONNECTIONS: u32 = 4;
 
 /// For how long a request is repeated.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Patience {
+pub(crate) enum RetryLimit {
     /// A person waits for a short answer.
     Seconds,
     /// Stores answer `503 SlowDown` for minutes by design. The signature of a request is valid for 15.
     Minutes,
 }
 
-pub(crate) fn bucket(store: &BackupStore, name: &str, patience: Patience) -> Result<AmazonS3, BackupError> {
+pub(crate) fn bucket(store: &BackupStore, name: &str, patience: RetryLimit) -> Result<AmazonS3, BackupError> {
     let unusable = |reason: &str| BackupError::unusable(store, reason);
     // Without credentials, the library would ask the metadata service of the server.
     let (Some(id), Some(secret)) = (&store.access_key_id, &store.secret_access_key) else {
@@ -54,8 +54,8 @@ pub(crate) fn bucket(store: &BackupStore, name: &str, patience: Patience) -> Res
         ));
     }
     let retry_timeout = Duration::from_secs(match patience {
-        Patience::Seconds => 10,
-        Patience::Minutes => 600,
+        RetryLimit::Seconds => 10,
+        RetryLimit::Minutes => 600,
     });
     let retry = RetryConfig { max_retries: usize::MAX, retry_timeout, ..RetryConfig::default() };
     let mut builder = AmazonS3Builder::new().with_bucket_name(name).with_region(region).with_retry(retry);

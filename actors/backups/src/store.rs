@@ -18,13 +18,13 @@ use tokio::io::AsyncWriteExt as _;
 
 use crate::cipher::{BackupKey, Opener, PublicKey, Sealer};
 use crate::error::BackupError;
-use crate::s3::{self, Patience};
+use crate::s3::{self, RetryLimit};
 
 /// The size of the parts of an upload. S3 allows 10,000 of them, so those of larger objects are larger.
 const PART_BYTES: u64 = 16 << 20;
 
 /// The next bytes of an object; `None` after the last ones.
-pub(crate) type Pieces<'a> = BoxStream<'a, Result<Bytes, BackupError>>;
+pub(crate) type ObjectChunks<'a> = BoxStream<'a, Result<Bytes, BackupError>>;
 
 #[derive(Debug, Clone)]
 pub(crate) struct Store {
@@ -49,7 +49,7 @@ fn without_xml(error: &str) -> String {
 
 impl Store {
     /// Opens a store, and creates its directory if that is missing.
-    pub(crate) fn create(store: &BackupStore, patience: Patience) -> Result<Self, BackupError> {
+    pub(crate) fn create(store: &BackupStore, patience: RetryLimit) -> Result<Self, BackupError> {
         if store.is_folder() {
             let created = DirBuilder::new().recursive(true).mode(0o700).create(&store.location);
             created.map_err(|error| BackupError::unusable(store, error))?;
@@ -57,7 +57,7 @@ impl Store {
         Self::open(store, patience)
     }
 
-    pub(crate) fn open(store: &BackupStore, patience: Patience) -> Result<Self, BackupError> {
+    pub(crate) fn open(store: &BackupStore, patience: RetryLimit) -> Result<Self, BackupError> {
         let location = &store.location;
         let objects: Arc<dyn ObjectStore> = match location.strip_prefix("s3://") {
             Some(path) => {
@@ -128,7 +128,7 @@ impl Store {
         key: PublicKey,
         name: &str,
         size: u64,
-        mut plain: Pieces<'_>,
+        mut plain: ObjectChunks<'_>,
     ) -> Result<(), BackupError> {
         self.in_folder("", move |folder| folder_tree::Disk::at(folder)?.check_room(size)).await?;
         let path = format!("{}/{name}", folder_of(key));
@@ -158,7 +158,7 @@ impl Store {
     }
 
     /// The plain bytes of an object. They end with an error unless it is whole.
-    pub(crate) async fn unseal(&self, key: &BackupKey, name: &str) -> Result<Pieces<'_>, BackupError> {
+    pub(crate) async fn unseal(&self, key: &BackupKey, name: &str) -> Result<ObjectChunks<'_>, BackupError> {
         let sealed = match self.objects.get(&format!("{}/{name}", folder_of(key.public())).into()).await {
             Err(object_store::Error::NotFound { .. }) => return Err(BackupError::Damaged(name.to_owned())),
             found => found.map_err(|error| self.failed(&error))?.into_stream(),
@@ -176,6 +176,6 @@ impl Store {
     }
 }
 
-pub(crate) fn one_piece(bytes: impl Into<Bytes>) -> Pieces<'static> {
+pub(crate) fn one_piece(bytes: impl Into<Bytes>) -> ObjectChunks<'static> {
     futures_util::stream::iter([Ok(bytes.into())]).boxed()
 }

@@ -9,7 +9,7 @@ use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
 
 use crate::catalog::Summary;
-use crate::create::Occasion;
+use crate::create::BackupTrigger;
 use crate::handle::Backups;
 use crate::schedule::{RETRY_MS, is_due, maker};
 
@@ -57,7 +57,8 @@ impl Backups {
                     && maker(&facts, registry.status().leader) == Some(self.config.node)
                 {
                     // The result also goes to the log and to the cluster store.
-                    let made = progress::during("make a backup", self.create_on(Occasion::Schedule)).await;
+                    let made =
+                        progress::during("make a backup", self.create_on(BackupTrigger::Schedule)).await;
                     progress::record(&made);
                     round_ms = made.ok().filter(Summary::is_retry).map(|summary| summary.round_ms);
                     attempt = Some((BackupPlan::clone(plan), clock::monotonic_ms()));

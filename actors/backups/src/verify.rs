@@ -8,14 +8,14 @@ use crate::error::BackupError;
 use crate::handle::Backups;
 use crate::opened::Opened;
 use crate::requests::Request;
-use crate::s3::Patience;
+use crate::s3::RetryLimit;
 use crate::store::folder_of;
 
 impl Backups {
     pub async fn verify(&self, request: VerifyBackup) -> Result<VerifiedJson, BackupError> {
         let _busy = self.busy.lock().await;
         let is_own = request.store.is_none();
-        let store = self.store_or_own(request.store, Patience::Minutes)?;
+        let store = self.store_or_own(request.store, RetryLimit::Minutes)?;
         let backup = Opened::find(store, request.key.parse()?, request.backup.as_deref()).await?;
         let mut damaged = Vec::new();
         for (part, object) in &backup.parts {
@@ -37,7 +37,9 @@ impl Backups {
     pub(crate) async fn read_through(&self, backup: &Opened, object: &Object) -> Result<(), BackupError> {
         if let Some(copy) = StoredCopy::named(&object.name) {
             let password = backup.key.password(copy.seal)?;
-            return self.verify_copy(&self.vault(&backup.store, backup.key.public())?, copy, password).await;
+            return self
+                .verify_copy(&self.repositories(&backup.store, backup.key.public())?, copy, password)
+                .await;
         }
         backup
             .store

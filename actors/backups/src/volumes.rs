@@ -21,8 +21,8 @@ use crate::error::BackupError;
 use crate::folder::{self, unless_missing};
 use crate::handle::Backups;
 use crate::repository::{self, Backend, Files, Folder, Repository, Saving};
-use crate::requests::Vault;
-use crate::s3::Patience;
+use crate::requests::Repositories;
+use crate::s3::RetryLimit;
 use crate::store::Store;
 
 /// The file in which a node keeps the key of a volume's repository, as JSON.
@@ -123,19 +123,23 @@ impl Access {
 
 impl Backups {
     /// The work of threads with the access ends when the guard is dropped.
-    fn access(&self, vault: &Vault, volume: &VolumeId) -> Result<(Access, DropGuard), BackupError> {
-        let store: BackupStore = serde_json::from_str(&vault.store)?;
+    fn access(
+        &self,
+        repositories: &Repositories,
+        volume: &VolumeId,
+    ) -> Result<(Access, DropGuard), BackupError> {
+        let store: BackupStore = serde_json::from_str(&repositories.store)?;
         let files = if store.is_folder() {
-            let keeper =
-                (vault.keeper != self.config.node).then(|| (self.config.backhaul.clone(), vault.keeper));
+            let keeper = (repositories.keeper != self.config.node)
+                .then(|| (self.config.backhaul.clone(), repositories.keeper));
             Files::Folder(Folder { location: store.location, keeper })
         } else {
-            Files::Bucket(Store::open(&store, Patience::Minutes)?)
+            Files::Bucket(Store::open(&store, RetryLimit::Minutes)?)
         };
         let cancel = CancellationToken::new();
         let access = Access {
             files,
-            key: vault.key,
+            key: repositories.key,
             volume: volume.clone(),
             key_file: self.config.keys_folder.join(volume.as_str()),
             runtime: Handle::current(),
@@ -146,13 +150,13 @@ impl Backups {
 
     pub(crate) async fn save(
         &self,
-        vault: &Vault,
+        repositories: &Repositories,
         volume: VolumeId,
         backup: String,
         parent: Option<StoredCopy>,
     ) -> Result<Object, BackupError> {
         let _turn = self.repository_locks.lock(volume.clone()).await;
-        let (access, _cancel) = self.access(vault, &volume)?;
+        let (access, _cancel) = self.access(repositories, &volume)?;
         let scratch = self.path(self.new_archive()?.name);
         let result = self.save_with(access.clone(), scratch.clone(), backup, parent).await;
         let has_failed = result.is_err();
@@ -186,12 +190,12 @@ impl Backups {
 
     pub(crate) async fn load(
         &self,
-        vault: &Vault,
+        repositories: &Repositories,
         copy: StoredCopy,
         password: Option<String>,
         to: &Volume,
     ) -> Result<VolumeCopy, BackupError> {
-        let (access, _cancel) = self.access(vault, &copy.volume)?;
+        let (access, _cancel) = self.access(repositories, &copy.volume)?;
         let fill = |folder: PathBuf, shift| async move {
             let restore =
                 move || access.open(&copy, password)?.restore(copy.snapshot, &copy.volume, &folder, &shift);
@@ -202,24 +206,24 @@ impl Backups {
 
     pub(crate) async fn verify_copy(
         &self,
-        vault: &Vault,
+        repositories: &Repositories,
         copy: StoredCopy,
         password: String,
     ) -> Result<(), BackupError> {
-        let (access, _cancel) = self.access(vault, &copy.volume)?;
+        let (access, _cancel) = self.access(repositories, &copy.volume)?;
         spawn_blocking(move || access.open(&copy, Some(password))?.verify(copy.snapshot, &copy.volume))
             .await?
     }
 
     pub(crate) async fn prune_repository(
         &self,
-        vault: &Vault,
+        repositories: &Repositories,
         volume: VolumeId,
         needed: &[StoredCopy],
         released: &[StoredCopy],
     ) -> Result<(), BackupError> {
         let _turn = self.repository_locks.lock(volume.clone()).await;
-        let (access, _cancel) = self.access(vault, &volume)?;
+        let (access, _cancel) = self.access(repositories, &volume)?;
         let seals: Vec<_> = needed.iter().map(|copy| copy.seal).collect();
         let [needed, released] =
             [needed, released].map(|copies| BTreeSet::from_iter(copies.iter().map(|copy| copy.snapshot)));

@@ -11,7 +11,7 @@ use rustls::pki_types::CertificateDer;
 use skein_cluster::BoxFuture;
 use skein_cluster::certificates::CertificateRequest;
 use skein_model::HostName;
-use skein_model::domain::{Reason, Trouble};
+use skein_model::domain::{CertificateProblem, Reason};
 use skein_model::facts::{Challenge, ChallengeKind};
 
 use crate::AcmeConfig;
@@ -30,7 +30,7 @@ const POLL_POLICY: RetryPolicy = RetryPolicy::new()
 #[derive(Debug)]
 pub(crate) struct OrderFailure {
     /// The description of the problem for users.
-    pub(crate) trouble: Trouble,
+    pub(crate) trouble: CertificateProblem,
     /// The time at which the CA accepts further requests, in milliseconds since the Unix epoch, if
     /// the CA specified one.
     pub(crate) retry_at_ms: Option<u64>,
@@ -57,7 +57,7 @@ pub(crate) enum Recovery {
 
 /// Publishes a challenge. Returns once every live edge answers it.
 pub(crate) type PublishChallenge<'a> =
-    &'a (dyn Fn(Challenge) -> BoxFuture<'static, Result<(), Trouble>> + Send + Sync);
+    &'a (dyn Fn(Challenge) -> BoxFuture<'static, Result<(), CertificateProblem>> + Send + Sync);
 
 /// An account at a certificate authority.
 #[derive(Clone)]
@@ -181,7 +181,7 @@ impl Authority {
                 OrderFailure { trouble, retry_at_ms: None, recovery: Recovery::Wait }
             }
             OrderError::NotOffered => OrderFailure {
-                trouble: Trouble::new(
+                trouble: CertificateProblem::new(
                     Reason::NameRefused,
                     "the CA offers no challenge type that can validate this name",
                 ),
@@ -249,7 +249,7 @@ enum OrderError {
     Error(Error),
     /// The validation of the host name failed.
     ValidationFailed(Problem),
-    Trouble(Trouble),
+    Trouble(CertificateProblem),
     NotOffered,
 }
 
@@ -267,7 +267,7 @@ fn identifier(certificate: &[u8]) -> Option<CertificateIdentifier<'static>> {
 
 fn http_client(config: &AcmeConfig) -> Result<Http, OrderFailure> {
     Http::new(&config.roots).map_err(|error| OrderFailure {
-        trouble: Trouble::new(Reason::AuthorityUnreachable, &error),
+        trouble: CertificateProblem::new(Reason::AuthorityUnreachable, &error),
         retry_at_ms: None,
         recovery: Recovery::Wait,
     })
@@ -282,7 +282,7 @@ fn failure_of_problem(http: &Http, problem: &Problem) -> OrderFailure {
         Some("accountDoesNotExist") => Recovery::Register,
         _ => Recovery::Wait,
     };
-    let trouble = Trouble::of_problem(kind, &details.join("; "));
+    let trouble = CertificateProblem::of_problem(kind, &details.join("; "));
     OrderFailure { trouble, retry_at_ms: http.take_retry_at_ms(), recovery }
 }
 
@@ -312,7 +312,7 @@ fn order_failure(http: &Http, error: Error) -> OrderFailure {
         message = format!("{message}: {deeper}");
         cause = deeper.source();
     }
-    let trouble = Trouble::new(reason, &message);
+    let trouble = CertificateProblem::new(reason, &message);
     OrderFailure { trouble, retry_at_ms: http.take_retry_at_ms(), recovery: Recovery::Wait }
 }
 

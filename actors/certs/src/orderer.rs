@@ -16,8 +16,8 @@ use skein_cluster::identity::DataKey;
 use skein_cluster::sealed::acme_account_context as context;
 use skein_entropy::Entropy;
 use skein_events::EventKind;
-use skein_model::domain::due::{DueHost, Need};
-use skein_model::domain::{Configured, ExpectedRecords, Reason, Records, Trouble, due};
+use skein_model::domain::due::{CertificateAction, DueHost};
+use skein_model::domain::{CertificateProblem, Configured, ExpectedRecords, Reason, Records, due};
 use skein_model::facts::{
     AcmeAccount, Certificate, Challenge, ChallengeKind, Command, Duty, Facts, Issuance, Lease, Refusal,
     Source,
@@ -117,7 +117,9 @@ impl Orderer {
             }
             let suggested = |certificate: &Certificate| renewals.renewal_time_ms(certificate);
             let mut due_hosts = due::due(&facts, self.config.directory.is_some(), &suggested);
-            due_hosts.retain(|due| due.need == Need::Proof || !renewals.is_unasked(&facts, &due.host));
+            due_hosts.retain(|due| {
+                due.need == CertificateAction::Proof || !renewals.is_unasked(&facts, &due.host)
+            });
             let mut idle = due_hosts.iter().filter(|due| !busy.contains(&due.host));
             let ready: Vec<&DueHost> = idle.by_ref().take_while(|due| due.at_ms <= now_ms).collect();
             let mut wake_ms =
@@ -250,16 +252,18 @@ impl Orderer {
             }
         }
         let failed = match due.need {
-            Need::Proof if !pending.expected.needs_no_proof && proof.is_none() => {
+            CertificateAction::Proof if !pending.expected.needs_no_proof && proof.is_none() => {
                 Some(retry_later(pending.expected.ownership_trouble(&records)))
             }
-            Need::Proof => hostname.acme.then(|| retry_later(Trouble::new(Reason::NotConfigured, ""))),
-            Need::Order => self.order(&pending, &records).await.err(),
+            CertificateAction::Proof => {
+                hostname.acme.then(|| retry_later(CertificateProblem::new(Reason::NotConfigured, "")))
+            }
+            CertificateAction::Order => self.order(&pending, &records).await.err(),
         };
         if failed.is_none() {
             match due.need {
-                Need::Proof => tracing::info!(%host, "a host name belongs to its app"),
-                Need::Order => tracing::info!(%host, "a host name has a valid certificate"),
+                CertificateAction::Proof => tracing::info!(%host, "a host name belongs to its app"),
+                CertificateAction::Order => tracing::info!(%host, "a host name has a valid certificate"),
             }
         }
         self.record_outcome(&pending, failed, configured).await;
@@ -329,11 +333,11 @@ impl Orderer {
         challenge_types: &[ChallengeKind],
     ) -> Result<(), OrderFailure> {
         let certificate_error = |error: &dyn std::fmt::Display| {
-            retry_later(Trouble::new(Reason::BadCertificate, &error.to_string()))
+            retry_later(CertificateProblem::new(Reason::BadCertificate, &error.to_string()))
         };
         let request = CertificateRequest::new(&pending.host).map_err(|error| certificate_error(&error))?;
         let this = Arc::clone(self);
-        let publish = move |challenge: Challenge| -> BoxFuture<'static, Result<(), Trouble>> {
+        let publish = move |challenge: Challenge| -> BoxFuture<'static, Result<(), CertificateProblem>> {
             let this = Arc::clone(&this);
             Box::pin(async move { this.publish_challenge(challenge).await })
         };
@@ -350,7 +354,7 @@ impl Orderer {
             let reached_until = self.validation_limit().reached_until(&pending.host, now_ms);
             if let Some(until_ms) = reached_until {
                 let limited = || {
-                    retry_later(Trouble::new(
+                    retry_later(CertificateProblem::new(
                         Reason::RateLimited,
                         "five validations have failed within an hour",
                     ))
@@ -400,12 +404,12 @@ impl Orderer {
                 }
             }
         }
-        Err(retry_later(Trouble::new(Reason::NoAddress, "")))
+        Err(retry_later(CertificateProblem::new(Reason::NoAddress, "")))
     }
 
     /// Publishes a challenge. Returns once every live edge answers it.
-    async fn publish_challenge(&self, challenge: Challenge) -> Result<(), Trouble> {
-        let edges_behind = |why: String| Trouble::new(Reason::EdgesBehind, &why);
+    async fn publish_challenge(&self, challenge: Challenge) -> Result<(), CertificateProblem> {
+        let edges_behind = |why: String| CertificateProblem::new(Reason::EdgesBehind, &why);
         let put = self.propose(Command::PutChallenge { challenge });
         put.await.map_err(|error| edges_behind(error.to_string()))?;
         (self.barrier)().await.map_err(edges_behind)
@@ -463,7 +467,7 @@ impl Orderer {
 
     fn directory(&self) -> Result<&str, OrderFailure> {
         let directory = self.config.directory.as_deref();
-        directory.ok_or_else(|| retry_later(Trouble::new(Reason::NotConfigured, "")))
+        directory.ok_or_else(|| retry_later(CertificateProblem::new(Reason::NotConfigured, "")))
     }
 
     /// Creates a new ACME account, which replaces an existing one.
@@ -478,6 +482,6 @@ impl Orderer {
     }
 }
 
-fn retry_later(trouble: Trouble) -> OrderFailure {
+fn retry_later(trouble: CertificateProblem) -> OrderFailure {
     OrderFailure { trouble, retry_at_ms: None, recovery: Recovery::Wait }
 }

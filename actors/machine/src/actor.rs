@@ -23,9 +23,9 @@ mod events;
 mod live_machine;
 mod metadata;
 mod pauses;
+mod pending_events;
 mod publish;
 mod save;
-mod story;
 
 /// The actor. Its argument is the id of a Machine that is in the table.
 pub(crate) struct MachineActor(pub(crate) Arc<MachineHost>);

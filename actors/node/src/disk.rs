@@ -30,14 +30,14 @@ const SAFE_PERCENT: u8 = 95;
 const VOLUME_INTERVAL: Duration = Duration::from_secs(15);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Room {
+enum FreeSpace {
     Enough,
     /// Half of the reserve is gone, which only volumes and other programs cause.
     Little,
     None,
 }
 
-impl Room {
+impl FreeSpace {
     fn on(disk: Disk) -> Self {
         match disk.free {
             _ if disk.size == 0 => Self::Enough,
@@ -60,7 +60,7 @@ pub(crate) struct DiskWatch {
 
 impl DiskWatch {
     pub(crate) async fn run(self, cancel: CancellationToken) {
-        let (room, changes) = watch::channel(Room::Enough);
+        let (room, changes) = watch::channel(FreeSpace::Enough);
         let watching = async {
             tokio::join!(self.watch_layers(room), self.watch_volumes(), self.spare_the_registry(changes))
         };
@@ -68,15 +68,15 @@ impl DiskWatch {
     }
 
     /// Keeps a full disk from stopping the changes of other nodes.
-    async fn spare_the_registry(&self, mut changes: watch::Receiver<Room>) {
+    async fn spare_the_registry(&self, mut changes: watch::Receiver<FreeSpace>) {
         while changes.changed().await.is_ok() {
             let room = *changes.borrow_and_update();
-            if room == Room::Little && self.should_step_aside() {
+            if room == FreeSpace::Little && self.should_step_aside() {
                 tracing::warn!(
                     "the disk is nearly full, so the other node takes over the cluster store's only vote"
                 );
                 progress::record(&self.registry.step_aside().await);
-            } else if room == Room::None && self.reader.load().nodes.len() > 1 {
+            } else if room == FreeSpace::None && self.reader.load().nodes.len() > 1 {
                 // The cluster store notices a full disk, and elects another leader, at its next write. That should not be a user's.
                 progress::record(&self.registry.catch_up().await);
             }
@@ -92,7 +92,7 @@ impl DiskWatch {
             && others.any(|node| node.disk.is_some_and(|disk| disk.used_percent < SAFE_PERCENT))
     }
 
-    async fn watch_layers(&self, room: watch::Sender<Room>) {
+    async fn watch_layers(&self, room: watch::Sender<FreeSpace>) {
         let mut layers = LayerWatch::new(self.machines.clone());
         let mut reported = None;
         loop {
@@ -107,10 +107,10 @@ impl DiskWatch {
         &self,
         layers: &mut LayerWatch,
         reported: &mut Option<DiskReport>,
-        room: &watch::Sender<Room>,
+        room: &watch::Sender<FreeSpace>,
     ) -> io::Result<Duration> {
         let disk = layers.check().await?;
-        room.send_if_modified(|room| std::mem::replace(room, Room::on(disk)) != *room);
+        room.send_if_modified(|room| std::mem::replace(room, FreeSpace::on(disk)) != *room);
         let report = DiskReport::new(disk.size, disk.free);
         // On some file systems the size changes all the time.
         if reported.is_none_or(|last| last.used_percent != report.used_percent) {

@@ -92,7 +92,7 @@ async fn judge(
 ) -> Infallible {
     let mut tracker = EdgeTracker::default();
     let mut members = node.gossip.members();
-    let mut last_standing = None;
+    let mut last_availability = None;
     let mut states = node.registry.watch();
     let mut leaving = node.edges.leaving.subscribe();
     let mut route = route.subscribe();
@@ -113,13 +113,13 @@ async fn judge(
         }
         let known = members.borrow_and_update().clone();
         let edges = Arc::new(tracker.observe((node.number, report), &facts, &known, clock::monotonic_ms()));
-        let standing = edges.standing(node.number).unwrap_or_default().to_string();
-        if last_standing.replace(standing.clone()).is_some_and(|last| last != standing)
-            && !standing.is_empty()
+        let availability = edges.availability(node.number).unwrap_or_default().to_string();
+        if last_availability.replace(availability.clone()).is_some_and(|last| last != availability)
+            && !availability.is_empty()
         {
             skein_events::emit(skein_events::event(
                 EventKind::NodeChange,
-                format!("{} is {standing}", node.name),
+                format!("{} is {availability}", node.name),
             ));
         }
         if edges != node.edges.current() {

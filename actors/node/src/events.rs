@@ -16,7 +16,7 @@ use skein_cluster::metrics::Families;
 use skein_edge::{EndedRequest, FollowUps};
 use skein_events::{Entry, Event, EventKind, Journal, SpanRef};
 use skein_model::NodeName;
-use skein_model::event::{FaultNews, KnownFault, Link, TraceKind};
+use skein_model::event::{FaultUpdate, KnownFault, Link, TraceKind};
 use skein_model::facts::Facts;
 use skein_progress as progress;
 use skein_telemetry::{Exporter, Signal};
@@ -33,7 +33,7 @@ struct EventParts {
     node: NodeName,
     facts: watch::Receiver<(u64, Arc<Facts>)>,
     exporter: Option<Exporter>,
-    kept: Mutex<Kept>,
+    kept: Mutex<StoredEvents>,
     /// Notified for each new entry of the journal.
     added: Notify,
     file: EventFile,
@@ -43,7 +43,7 @@ struct EventParts {
 }
 
 #[derive(Debug)]
-struct Kept {
+struct StoredEvents {
     journal: Journal,
     faults: Vec<KnownFault>,
 }
@@ -63,7 +63,7 @@ impl Events {
             node,
             facts,
             exporter,
-            kept: Mutex::new(Kept { journal, faults: Vec::new() }),
+            kept: Mutex::new(StoredEvents { journal, faults: Vec::new() }),
             added: Notify::new(),
             file,
             follow_ups,
@@ -89,7 +89,7 @@ impl Events {
         Arc::clone(&self.0.facts.borrow().1)
     }
 
-    fn kept(&self) -> MutexGuard<'_, Kept> {
+    fn kept(&self) -> MutexGuard<'_, StoredEvents> {
         self.0.kept.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -122,7 +122,7 @@ impl Events {
     }
 
     /// Replaces the known faults. The testbed has exported its events itself.
-    pub fn learn_of_faults(&self, FaultNews { faults, events }: FaultNews) {
+    pub fn learn_of_faults(&self, FaultUpdate { faults, events }: FaultUpdate) {
         let ends = faults
             .iter()
             .filter(|fault| fault.affects_requests)

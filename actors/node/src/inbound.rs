@@ -14,7 +14,7 @@ use skein_model::wire::{ApiAnswer, ApiCall, OpenTerminal, Outbound, OutboundData
 use skein_model::{NodeNumber, codec};
 use skein_routing::autostop::start::Demand;
 use skein_routing::explain::RequestRef;
-use skein_storage::registry::Trouble;
+use skein_storage::registry::ReplicationProblem;
 use tokio::time::Instant;
 use tower::ServiceExt as _;
 
@@ -57,7 +57,7 @@ impl Inbound for NodeInbound {
                 }
                 Query::Barrier(mut versions) => {
                     // A node with a full disk can't follow the cluster store, and must not hold up the commands for others.
-                    if this.node.registry.trouble() == Some(Trouble::DiskFull) {
+                    if this.node.registry.trouble() == Some(ReplicationProblem::DiskFull) {
                         versions.iter_mut().for_each(|versions| versions.applied = 0);
                     }
                     let deadline = Instant::now() + barrier::ANSWER_TIMEOUT;

@@ -15,9 +15,9 @@ use tokio::task::{self, JoinSet};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use self::action::{Action, Subject};
-use self::decide::{Decision, Situation, decide};
+use self::decide::{ControllerInput, Decision, decide};
 use crate::error::RolloutError;
-use crate::fleet::{Chore, Host};
+use crate::fleet::{Host, LocalTask};
 
 /// How often Machines are looked at. A change of the cluster store is seen at once.
 const INTERVAL: Duration = Duration::from_millis(500);
@@ -60,13 +60,13 @@ pub async fn run(host: impl Host) {
             changes.mark_unchanged();
             let machines = host.own_machines();
             let facts = &host.current_facts();
-            let outlook = &host.outlook();
+            let local_status = &host.local_status();
             let stepped_in = &decision.stepped_in;
             decision = decide(
-                &Situation {
+                &ControllerInput {
                     node: host.number(),
                     facts,
-                    outlook,
+                    local_status,
                     uptime: began.elapsed(),
                     has_caught_up,
                     stepped_in,
@@ -74,7 +74,7 @@ pub async fn run(host: impl Host) {
                 machines,
             );
             controller.start(std::mem::take(&mut decision.actions), facts, has_caught_up);
-            is_due = decision.has_timers || !controller.work.is_empty() || !outlook.trusts_registry;
+            is_due = decision.has_timers || !controller.work.is_empty() || !local_status.trusts_registry;
         }
         let next_check = async {
             if !is_due {
@@ -128,7 +128,7 @@ impl<H: Host> Controller<H> {
     fn start(&mut self, mut actions: BTreeMap<Subject, Action>, facts: &Facts, has_caught_up: bool) {
         let now = Instant::now();
         if has_caught_up && self.sweep_at <= now {
-            actions.insert(Subject::Snapshots, Action::Chore(Chore::Sweep));
+            actions.insert(Subject::Snapshots, Action::LocalTask(LocalTask::Sweep));
         }
         self.work.retain(|subject, work| work.task.is_some() || actions.contains_key(subject));
         for (subject, action) in actions {

@@ -36,7 +36,7 @@ pub async fn run(host: impl Host) {
             }
             !task.is_finished()
         });
-        if host.outlook().trusts_registry {
+        if host.local_status().trusts_registry {
             for release in &own {
                 let driving = || progress::inherit(drive(host.clone(), Arc::clone(release)));
                 driven.entry((release.app, release.number)).or_insert_with(|| tasks.spawn(driving()));
@@ -86,7 +86,7 @@ async fn take_over(
     for release in releases {
         let Release { app, number, driver, .. } = ***release;
         if away_since.get(&driver).is_some_and(|since| now - *since > HANDOVER_TIME)
-            && host.outlook().is_leader
+            && host.local_status().is_leader
             && let Err(error) =
                 host.propose(Command::HandOverRelease { app, number, from: driver, to: host.number() }).await
         {

@@ -96,7 +96,7 @@ pub trait Fleet: Clone + Send + Sync + 'static {
 
 /// What a node knows beside the cluster store's facts.
 #[derive(Debug, Clone, Default)]
-pub struct Outlook {
+pub struct LocalStatus {
     pub now_ms: u64,
     pub snapshot: Arc<Snapshot>,
     pub is_leader: bool,
@@ -107,7 +107,7 @@ pub struct Outlook {
 
 /// Work on a node's own Machines and files that belongs to no release.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Chore {
+pub enum LocalTask {
     /// Carries it out, unless that has become impossible.
     Deferred(Arc<Deferred>),
     DestroyOrphan(MachineId),
@@ -127,7 +127,7 @@ pub trait Host: Clone + Send + Sync + 'static {
     fn number(&self) -> NodeNumber;
     /// Each with the index of its entry in the cluster store.
     fn facts(&self) -> watch::Receiver<(u64, Arc<Facts>)>;
-    fn outlook(&self) -> Outlook;
+    fn local_status(&self) -> LocalStatus;
     fn is_alive(&self, node: NodeNumber) -> bool;
     fn own_machines(&self) -> Vec<(AppId, MachineJson)>;
     fn machine_changes(&self) -> watch::Receiver<Self::MachineChange>;
@@ -147,7 +147,7 @@ pub trait Host: Clone + Send + Sync + 'static {
     ) -> impl Reply<()>;
     /// Sends most of the files for [`Self::copy_volume`] while they are still in use.
     fn send_ahead(&self, from: &VolumeId, to: &VolumeId, node: &NodeName) -> impl Reply<()>;
-    fn perform(&self, chore: Chore) -> impl Reply<()>;
+    fn perform(&self, local_task: LocalTask) -> impl Reply<()>;
 
     fn current_facts(&self) -> Arc<Facts> {
         Arc::clone(&self.facts().borrow().1)

@@ -98,7 +98,7 @@ impl History {
     }
 
     /// What the deployed Machines are, or should be by now, the oldest first. A successor has the age of its original.
-    pub(crate) fn lineup(&self, inventory: &Inventory) -> Vec<Assignment> {
+    pub(crate) fn planned_machines(&self, inventory: &Inventory) -> Vec<Assignment> {
         let latest = self.0.last();
         let outcome = latest.map_or(&[][..], Entry::outcome);
         let mut machines = Vec::new();

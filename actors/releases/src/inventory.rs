@@ -8,7 +8,7 @@ use skein_model::image::Digest;
 use skein_model::machine::{MachineConfig, MachineJson};
 use skein_model::{AppId, MachineId, NodeName, VolumeId};
 
-use crate::machine::{Role, Seen};
+use crate::machine::{ObservedMachine, Role};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KnownNode {
@@ -58,7 +58,7 @@ impl KnownVolume {
 #[derive(Debug, Clone, Default)]
 pub struct Inventory {
     /// The oldest first.
-    pub machines: Vec<Seen>,
+    pub machines: Vec<ObservedMachine>,
     pub volumes: Vec<KnownVolume>,
     pub nodes: Vec<KnownNode>,
     pub now_ms: u64,
@@ -74,9 +74,9 @@ impl Inventory {
         let mut listed: Vec<_> = listed.iter().collect();
         listed.sort_by_key(|machine| (clock::sort_key(&machine.created_at), machine.id));
         let mut machines: Vec<_> =
-            listed.into_iter().filter_map(|machine| Seen::of(machine, now_ms)).collect();
+            listed.into_iter().filter_map(|machine| ObservedMachine::of(machine, now_ms)).collect();
         let names: BTreeMap<_, _> = volumes.iter().map(|volume| (&volume.id, &volume.name)).collect();
-        for Seen { actual, .. } in &mut machines {
+        for ObservedMachine { actual, .. } in &mut machines {
             for (text, id) in std::mem::take(&mut actual.volumes) {
                 let name = names.get(&id).filter(|name| !actual.volumes.contains_key(name.as_str()));
                 actual.volumes.insert(name.map_or(text, ToString::to_string), id);
@@ -85,11 +85,11 @@ impl Inventory {
         Self { machines, volumes, nodes, now_ms }
     }
 
-    pub fn members(&self) -> impl Iterator<Item = &Seen> {
+    pub fn members(&self) -> impl Iterator<Item = &ObservedMachine> {
         self.machines.iter().filter(|machine| machine.role == Role::Member)
     }
 
-    pub(crate) fn machine(&self, id: MachineId) -> Option<&Seen> {
+    pub(crate) fn machine(&self, id: MachineId) -> Option<&ObservedMachine> {
         self.machines.iter().find(|machine| machine.actual.id == id)
     }
 

@@ -17,6 +17,6 @@ pub mod target;
 mod testing;
 
 pub use error::{RolloutError, TargetError};
-pub use machine::{RELEASE_GROUP, Role, Seen, is_deployed};
+pub use machine::{ObservedMachine, RELEASE_GROUP, Role, is_deployed};
 pub use remembered::remembered_machines;
 pub use run::{PULL_NOTE, Report, Run};

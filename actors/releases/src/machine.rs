@@ -92,7 +92,7 @@ pub(crate) fn can_double(group: &Group) -> bool {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Seen {
+pub struct ObservedMachine {
     /// What it is now. A Machine does not tell the version of its secrets.
     pub actual: Assignment,
     pub role: Role,
@@ -106,7 +106,7 @@ pub struct Seen {
     pub was_cordoned_by_call: bool,
 }
 
-impl Seen {
+impl ObservedMachine {
     /// `None` for a Machine that is destroyed.
     pub fn of(machine: &MachineJson, now_ms: u64) -> Option<Self> {
         let config = &machine.config;

@@ -11,7 +11,7 @@ use skein_model::ProcessGroup;
 pub use self::step::{Stage, Step};
 use crate::history::Sources;
 use crate::inventory::Inventory;
-use crate::machine::{Role, Seen, can_double, is_privileged};
+use crate::machine::{ObservedMachine, Role, can_double, is_privileged};
 
 const DEFAULT_MAX_UNAVAILABLE: f64 = 0.33;
 
@@ -124,7 +124,11 @@ impl<'a> Planner<'a> {
     }
 
     /// The Machines of a group that exist, each with what it should be.
-    fn pairs(self, machines: &'a [Assignment], group: &ProcessGroup) -> Vec<(&'a Assignment, &'a Seen)> {
+    fn pairs(
+        self,
+        machines: &'a [Assignment],
+        group: &ProcessGroup,
+    ) -> Vec<(&'a Assignment, &'a ObservedMachine)> {
         let of_group = machines.iter().filter(|machine| machine.group == *group);
         of_group.filter_map(|machine| Some((machine, self.inventory.machine(machine.id)?))).collect()
     }
@@ -133,7 +137,7 @@ impl<'a> Planner<'a> {
         self.inventory.members().filter(|seen| seen.actual.group == *group && seen.serves()).count()
     }
 
-    fn serves_alone(self, seen: &Seen) -> bool {
+    fn serves_alone(self, seen: &ObservedMachine) -> bool {
         seen.serves() && self.serving(&seen.actual.group) == 1
     }
 
@@ -143,17 +147,18 @@ impl<'a> Planner<'a> {
     }
 
     fn deputy(self, machine: &Assignment) -> Step {
-        let existing = self.inventory.machines.iter().find(|Seen { actual, role, is_reachable, .. }| {
-            *role == Role::Surge
-                && *is_reachable
-                && actual.group == machine.group
-                && actual.version == machine.version
-        });
+        let existing =
+            self.inventory.machines.iter().find(|ObservedMachine { actual, role, is_reachable, .. }| {
+                *role == Role::Surge
+                    && *is_reachable
+                    && actual.group == machine.group
+                    && actual.version == machine.version
+            });
         existing.map_or_else(|| Step::create(machine, Role::Surge, true), |seen| Step::verify(&seen.actual))
     }
 
     /// An organization may restart a Machine of the operator's, but not make another.
-    fn deputy_for_restart(self, seen: &Seen) -> Option<Step> {
+    fn deputy_for_restart(self, seen: &ObservedMachine) -> Option<Step> {
         let wanted = find(self.target.wanted(), seen.actual.id)?;
         let source = self.sources.of(wanted).filter(|source| source.version == seen.actual.version)?;
         let is_allowed = source.by_operator || !is_privileged(&source.group.config);
@@ -171,7 +176,7 @@ impl<'a> Planner<'a> {
 
     /// One Machine first, and then as many as may be unavailable. Those that do not serve come first, and the others
     /// alternate between the regions.
-    fn batches(self, machines: Vec<(&Assignment, &Seen)>, group: &ProcessGroup) -> Vec<Stage> {
+    fn batches(self, machines: Vec<(&Assignment, &ObservedMachine)>, group: &ProcessGroup) -> Vec<Stage> {
         let mut seen_in_region: BTreeMap<&str, usize> = BTreeMap::new();
         let mut ranked = Vec::new();
         for (machine, seen) in machines {

@@ -27,13 +27,13 @@ pub struct Request {
 }
 
 /// An app as the nodes have just described it.
-pub struct Survey {
+pub struct AppReport {
     pub listed: Vec<MachineJson>,
     pub inventory: Inventory,
     pub(crate) seed: u64,
 }
 
-impl Survey {
+impl AppReport {
     pub async fn of(fleet: &impl Fleet) -> Result<Self, FleetError> {
         let listed = fleet.machines().await?;
         let inventory = Inventory::new(&listed, fleet.volumes().await?, fleet.nodes().await?, fleet.now_ms());

@@ -1,7 +1,7 @@
 //! Validates a change of an app, and decides what each Machine should be after it.
 
 mod counts;
-mod lineup;
+mod planned_machines;
 mod rollback;
 mod volumes;
 
@@ -15,8 +15,8 @@ use skein_model::machine::{Guest, MachineJson};
 use skein_model::{ProcessGroup, VolumeId};
 
 use self::counts::{counts, fill, spread};
-pub(crate) use self::lineup::Lineup;
-use self::lineup::{check_count, primary_region};
+pub(crate) use self::planned_machines::PlannedMachines;
+use self::planned_machines::{check_count, primary_region};
 pub use self::volumes::VolumeChange;
 use crate::error::TargetError;
 use crate::history::{Entry, History, Sources};
@@ -49,7 +49,7 @@ pub fn target(
 ) -> Result<Target, TargetError> {
     let entry = base(&change, history)?;
     let base = entry.map(|entry| entry.target.clone()).unwrap_or_default();
-    let before = history.lineup(inventory);
+    let before = history.planned_machines(inventory);
     let has_new_version = matches!(change, Change::Deploy(_) | Change::Rollback { .. } | Change::Size { .. });
     let target = Target {
         version: if has_new_version { number } else { base.version },
@@ -65,7 +65,12 @@ pub fn target(
             .collect(),
         ..Target::default()
     };
-    let mut draft = Draft { target, lineup: Lineup::new(before, inventory, history, seed), history, base };
+    let mut draft = Draft {
+        target,
+        planned_machines: PlannedMachines::new(before, inventory, history, seed),
+        history,
+        base,
+    };
     match change {
         Change::Deploy(deployment) => draft.deploy(*deployment)?,
         Change::Rollback { strategy, may_replace_volumes, .. } => {
@@ -82,14 +87,16 @@ pub fn target(
             let known = inventory.machines.iter().filter(|seen| seen.is_reachable);
             draft.target.restart = Some(known.map(|seen| (seen.actual.id, seen.process)).collect());
         }
-        Change::Move { from, to } => draft.target.moved = Some(draft.lineup.move_volumes(from, to)?),
+        Change::Move { from, to } => {
+            draft.target.moved = Some(draft.planned_machines.move_volumes(from, to)?)
+        }
     }
     Ok(draft.finish(number))
 }
 
 struct Draft<'a> {
     target: Target,
-    lineup: Lineup<'a>,
+    planned_machines: PlannedMachines<'a>,
     history: &'a History,
     base: Target,
 }
@@ -110,22 +117,22 @@ impl Draft<'_> {
         if let Some(id) = scope.only_machines.iter().find(|id| find(self.target.before(), **id).is_none()) {
             return Err(TargetError::UnknownMachine(*id));
         }
-        self.lineup.renew(&self.target, &scope);
-        self.target.counts = counts(&self.target.groups, &self.lineup.machines);
+        self.planned_machines.renew(&self.target, &scope);
+        self.target.counts = counts(&self.target.groups, &self.planned_machines.machines);
         regions.retain(|region| {
             scope.has_region(region) && !scope.update_only && scope.only_machines.is_empty()
         });
         for group in self.target.groups.keys().filter(|group| scope.has_group(group)) {
             fill(self.target.counts.entry(group.clone()).or_default(), &regions, is_default_region);
         }
-        self.lineup.fit(&self.target, &self.sources())?;
+        self.planned_machines.fit(&self.target, &self.sources())?;
         if scope != Scope::default()
-            && self.lineup.machines.iter().all(|machine| machine.version != self.target.version)
+            && self.planned_machines.machines.iter().all(|machine| machine.version != self.target.version)
         {
             return Err(TargetError::EmptyScope);
         }
         self.apply_strategy()?;
-        self.target.machines = Some(self.lineup.machines.clone());
+        self.target.machines = Some(self.planned_machines.machines.clone());
         let detached = VolumeChange::detached(&self.target);
         if !detached.is_empty() && !may_detach_volumes {
             return Err(TargetError::TakesVolumes(VolumeChange::list(&detached)));
@@ -148,12 +155,13 @@ impl Draft<'_> {
             {
                 machine.version = self.target.version;
             }
-            self.target.notes = self.lineup.restore(&earlier, &self.sources(), may_replace_volumes)?;
+            self.target.notes =
+                self.planned_machines.restore(&earlier, &self.sources(), may_replace_volumes)?;
         } else {
             // A release from below format level 4 has only numbers. Regions that have lost their nodes are left out.
-            self.lineup.renew(&self.target, &Scope::default());
-            self.target.counts = counts(&self.target.groups, &self.lineup.machines);
-            let nodes = &self.lineup.inventory.nodes;
+            self.planned_machines.renew(&self.target, &Scope::default());
+            self.target.counts = counts(&self.target.groups, &self.planned_machines.machines);
+            let nodes = &self.planned_machines.inventory.nodes;
             for (group, mut counts) in self.base.counts.clone() {
                 let had_machines = !counts.is_empty();
                 counts
@@ -162,7 +170,7 @@ impl Draft<'_> {
                     self.target.counts.insert(group, counts);
                 }
             }
-            self.lineup.fit(&self.target, &self.sources())?;
+            self.planned_machines.fit(&self.target, &self.sources())?;
         }
         self.apply_strategy()
     }
@@ -174,41 +182,41 @@ impl Draft<'_> {
         most: Option<u32>,
     ) -> Result<(), TargetError> {
         if !self.base.is_partial() {
-            self.lineup.renew(&self.target, &Scope::default());
+            self.planned_machines.renew(&self.target, &Scope::default());
         }
-        self.target.counts = counts(&self.target.groups, &self.lineup.machines);
+        self.target.counts = counts(&self.target.groups, &self.planned_machines.machines);
         for (group, total) in totals {
             check_count(total.into())?;
             let home = primary_region(known_group(&mut self.target.groups, &group)?);
             let with_volumes = self
-                .lineup
+                .planned_machines
                 .machines
                 .iter()
                 .filter(|machine| machine.group == group && !machine.volumes.is_empty());
             let with_volumes: Vec<_> = with_volumes.map(|machine| machine.region.as_str()).collect();
             spread(self.target.counts.entry(group).or_default(), total, regions, &home, most, &with_volumes)?;
         }
-        self.lineup.fit(&self.target, &self.sources())
+        self.planned_machines.fit(&self.target, &self.sources())
     }
 
     fn attach(&mut self, volumes: &[VolumeId], group: Option<&ProcessGroup>) -> Result<(), TargetError> {
-        let machine = self.lineup.place_with(volumes, group, &self.target)?;
+        let machine = self.planned_machines.place_with(volumes, group, &self.target)?;
         for (name, group) in &self.target.groups {
             let is_wanted =
                 self.base.counts.get(name).is_some_and(|counts| counts.values().any(|count| *count > 0));
-            let is_staffed = self.lineup.machines.iter().any(|known| known.group == *name);
+            let is_staffed = self.planned_machines.machines.iter().any(|known| known.group == *name);
             if group.mounts.is_empty() && is_wanted && !is_staffed {
-                let successor = self.lineup.place(
+                let successor = self.planned_machines.place(
                     (name, group),
                     &machine.region,
                     self.target.version,
                     BTreeMap::new(),
                 )?;
-                self.lineup.machines.push(successor);
+                self.planned_machines.machines.push(successor);
             }
         }
-        self.lineup.machines.push(machine);
-        check_count(self.lineup.machines.len() as u64)
+        self.planned_machines.machines.push(machine);
+        check_count(self.planned_machines.machines.len() as u64)
     }
 
     fn resize(&mut self, group: Option<ProcessGroup>, guest: &Guest) -> Result<(), TargetError> {
@@ -224,8 +232,8 @@ impl Draft<'_> {
             old.cpus = guest.cpus.or(old.cpus);
             old.memory_mb = guest.memory_mb.or(old.memory_mb);
         }
-        self.lineup.renew(&self.target, &Scope::default());
-        self.lineup.equip(&self.sources());
+        self.planned_machines.renew(&self.target, &Scope::default());
+        self.planned_machines.equip(&self.sources());
         self.apply_strategy()
     }
 
@@ -246,20 +254,20 @@ impl Draft<'_> {
         if options.drain_timeout.is_some_and(|time| time.0 > MAX_DRAIN) {
             return Err(TargetError::LongDrain(MAX_DRAIN.as_secs()));
         }
-        self.lineup.double(&self.target, &self.sources())
+        self.planned_machines.double(&self.target, &self.sources())
     }
 
     fn finish(self, number: u32) -> Target {
-        let Self { mut target, mut lineup, .. } = self;
-        for machine in &mut lineup.machines {
+        let Self { mut target, mut planned_machines, .. } = self;
+        for machine in &mut planned_machines.machines {
             if target.restart.is_some() || target.changes(machine) {
                 machine.secrets = number;
             }
         }
-        target.counts = counts(&target.groups, &lineup.machines);
-        target.machines = Some(lineup.machines);
+        target.counts = counts(&target.groups, &planned_machines.machines);
+        target.machines = Some(planned_machines.machines);
         if target.moved.is_none() {
-            let changes = VolumeChange::all(&target, lineup.inventory).into_iter();
+            let changes = VolumeChange::all(&target, planned_machines.inventory).into_iter();
             let named = changes
                 .filter(|change| matches!(change, VolumeChange::Attach { .. } | VolumeChange::Detach { .. }));
             target.notes.extend(named.map(|change| change.to_string()));
@@ -280,11 +288,11 @@ pub(crate) fn by_counts(
     for machine in &mut present {
         machine.takes_requests |= find(target.before(), machine.id).is_none();
     }
-    let mut lineup = Lineup::new(present, inventory, &history, seed);
-    lineup.renew(target, &Scope::default());
-    lineup.fit(target, sources)?;
-    lineup.double(target, sources)?;
-    Ok(lineup.machines)
+    let mut planned_machines = PlannedMachines::new(present, inventory, &history, seed);
+    planned_machines.renew(target, &Scope::default());
+    planned_machines.fit(target, sources)?;
+    planned_machines.double(target, sources)?;
+    Ok(planned_machines.machines)
 }
 
 /// The target that describes Machines from before an app's first release.
@@ -309,7 +317,7 @@ pub(crate) fn adopt(machines: &[MachineJson], inventory: &Inventory) -> Target {
         let mounts = mounts.collect();
         groups.insert(config.process_group(), Group { config, mounts, checks: Vec::new() });
     }
-    let machines = History::default().lineup(inventory);
+    let machines = History::default().planned_machines(inventory);
     Target { counts: counts(&groups, &machines), groups, machines: Some(machines), ..Target::default() }
 }
 

@@ -15,7 +15,7 @@ use ulid::Ulid;
 use crate::TargetError;
 use crate::inventory::{Inventory, KnownNode, KnownVolume};
 use crate::machine::expected_config;
-use crate::record::{Request, Survey, members, next_number};
+use crate::record::{AppReport, Request, members, next_number};
 
 pub(crate) const APP: AppId = AppId(Ulid(7));
 pub(crate) const IAD: NodeNumber = NodeNumber(1);
@@ -88,7 +88,7 @@ impl App {
             nodes.collect(),
             self.requests,
         );
-        let survey = Survey { listed: self.machines.clone(), inventory, seed: self.requests };
+        let survey = AppReport { listed: self.machines.clone(), inventory, seed: self.requests };
         let change: Change = serde_json::from_value(change).unwrap();
         let request = Request { change, secrets, who: String::new(), by_operator: true, call_id: None };
         let (command, target) = survey.begin(&self.facts, APP, IAD, request)?;

@@ -16,7 +16,7 @@ use skein_api_types::{
     EndpointJson, EndpointRequest, FRAMED_HEADER, JoinTokenJson, LinksJson, ListedJoinTokenJson, LogLineJson,
     NodeJson, OrgJson, ReplaySources, SeenMachineJson, SnapshotJson, StatusJson, TokenJson,
 };
-use skein_model::event::FaultNews;
+use skein_model::event::FaultUpdate;
 use skein_model::node_faults::NodeFaults;
 use skein_model::policy::explain::ConnectionExplanation;
 use skein_model::{AppName, MachineId, NetworkName, NodeName, OrgSlug, PeerName, TokenId};
@@ -314,7 +314,7 @@ impl Client {
     }
 
     /// Tells the answering node about the faults of its testbed.
-    pub fn tell_of_faults(&self, news: &FaultNews) -> Call<()> {
+    pub fn tell_of_faults(&self, news: &FaultUpdate) -> Call<()> {
         self.send(Method::PUT, "/skein/v1/faults/events", &json(news)).done()
     }
 

@@ -153,7 +153,7 @@ pub struct NodeJson {
     pub api_tls: Option<SocketAddr>,
     /// Whether DNS and anycast send clients to the node, and why not.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub edge: Option<skein_model::edges::Standing>,
+    pub edge: Option<skein_model::edges::EdgeAvailability>,
     #[serde(flatten)]
     pub build: skein_model::build::Build,
 }

@@ -27,7 +27,7 @@ const FAULTS: [(f64, f64); 5] = [(0.0, 0.0), (0.1, 0.0), (1.0, 0.0), (3.0, 0.0),
 const CUBIC: &str = "nginx, CUBIC";
 const OURS: &[&str] = &[INSTALLED, PACKAGED];
 
-struct Contender {
+struct MeasuredProxy {
     name: &'static str,
     version: String,
     proxy: Proxy,
@@ -72,17 +72,17 @@ pub(super) async fn run(args: &Args) -> anyhow::Result<Vec<Report>> {
     })
 }
 
-fn contenders(args: &Args) -> anyhow::Result<Vec<Contender>> {
+fn contenders(args: &Args) -> anyhow::Result<Vec<MeasuredProxy>> {
     let mut all = Vec::new();
     for (name, Args { skein, .. }) in args.builds() {
         let version = version(&skein.to_string_lossy(), "--version")
             .with_context(|| format!("run {}", skein.display()))?;
-        all.push(Contender { name, version, proxy: Proxy::Skein(skein) });
+        all.push(MeasuredProxy { name, version, proxy: Proxy::Skein(skein) });
     }
     if args.peers.as_ref().is_none_or(|peers| peers.iter().any(|peer| peer == "nginx")) {
         let version = version("nginx", "-v").context("nginx is not installed")?;
         for (name, congestion) in [(CUBIC, "cubic"), ("nginx, BBR", "bbr")] {
-            all.push(Contender { name, version: version.clone(), proxy: Proxy::Nginx(congestion) });
+            all.push(MeasuredProxy { name, version: version.clone(), proxy: Proxy::Nginx(congestion) });
         }
     }
     Ok(all)
@@ -127,7 +127,7 @@ async fn round(rig: &Rig, shape: Shape, time: Duration) -> anyhow::Result<Round>
     Ok(Round { pages, download_mbit: download_mbit?, download_loss_percent, small, rival_percent })
 }
 
-fn reports(shape: Shape, rounds: &[(&Contender, &[Round])], args: &Args) -> Vec<Report> {
+fn reports(shape: Shape, rounds: &[(&MeasuredProxy, &[Round])], args: &Args) -> Vec<Report> {
     let report = |title, unit, better, value: fn(&Round) -> f64| {
         let command = format!("{MBIT} Mbit/s, a queue of {QUEUE:?}, {REQUESTS_PER_SECOND} requests a second");
         let figures = rounds.iter().map(|(of, rounds)| {

@@ -15,7 +15,7 @@ use anyhow::{bail, ensure};
 use skein_api_types::releases::{Change, Strategy};
 use skein_model::facts::{Command, ReleaseStatus};
 use skein_releases::fleet::Host as _;
-use skein_releases::record::{Survey, next_number};
+use skein_releases::record::{AppReport, next_number};
 use skein_releases::{controller, driver};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
@@ -108,7 +108,7 @@ impl Simulation {
         let host = self.host(live[self.world.below(live.len())]);
         let facts = host.current_facts();
         let number = next_number(&facts, APP);
-        let begun = Survey::of(&host).await?.begin(&facts, APP, host.number(), request);
+        let begun = AppReport::of(&host).await?.begin(&facts, APP, host.number(), request);
         self.world.get().nodes.iter_mut().for_each(|node| node.is_draining = false);
         // This user does not accept a rollback that leaves Machines out.
         let Some((command, target)) =

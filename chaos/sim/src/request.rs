@@ -31,7 +31,7 @@ use skein_routing::retry::Failure;
 use skein_routing::routing;
 use skein_routing::routing::{
     AttemptTarget, Cause, Client, DecisionReport, EdgeResources, Instruction, Repeatable, Routing,
-    RoutingError, RoutingInputs, Step, Timeouts, Wait, Woken,
+    RoutingError, RoutingInputs, Step, Timeouts, Wait, WaitEnd,
 };
 
 use crate::demand::{Demands, StartWait};
@@ -404,8 +404,8 @@ impl RoutedRequest {
 
     /// Resumes the request after a wait.
     pub fn wake(&mut self, reason: WakeReason) {
-        let woken = if reason == WakeReason::Late { Woken::TimedOut } else { Woken::Turn };
-        if woken == Woken::Turn {
+        let woken = if reason == WakeReason::Late { WaitEnd::TimedOut } else { WaitEnd::Turn };
+        if woken == WaitEnd::Turn {
             self.recorder.actions.borrow_mut().push(Action::TriedAgain);
         }
         self.notify_routing(|routing, inputs| routing.on_wake(woken, inputs));

@@ -14,7 +14,7 @@ pub mod reason;
 use std::net::IpAddr;
 
 pub use proof::{Configured, Proof};
-pub use reason::{Reason, Trouble};
+pub use reason::{CertificateProblem, Reason};
 
 use crate::facts::{AddressKind, ChallengeKind, Facts, HostnameEntry, WILDCARD_OWNER};
 use crate::tls::is_local;
@@ -192,17 +192,17 @@ impl ExpectedRecords {
     }
 
     /// Why no certificate can be ordered with these records; `None` when one can be ordered.
-    pub fn trouble(&self, records: &Records) -> Option<Trouble> {
+    pub fn trouble(&self, records: &Records) -> Option<CertificateProblem> {
         let proven = self.needs_no_proof || self.proof(records).is_some();
         if (!proven || self.possible_challenges(records).is_empty())
             && let Some(unanswered) = &records.unanswered
         {
-            return Some(Trouble::new(Reason::DnsUnanswered, unanswered));
+            return Some(CertificateProblem::new(Reason::DnsUnanswered, unanswered));
         }
         if self.wildcard && !self.is_delegated(records) {
             return Some(match &records.acme_challenge {
-                Some(found) => Trouble::new(Reason::DelegatedElsewhere, found),
-                None => Trouble::new(Reason::NotDelegated, ""),
+                Some(found) => CertificateProblem::new(Reason::DelegatedElsewhere, found),
+                None => CertificateProblem::new(Reason::NotDelegated, ""),
             });
         }
         if !proven {
@@ -213,22 +213,22 @@ impl ExpectedRecords {
         }
         let foreign = records.addresses.iter().filter(|ip| !self.is_app_address(ip));
         let foreign: Vec<String> = foreign.map(ToString::to_string).collect();
-        Some(Trouble::new(Reason::NoAddress, &foreign.join(", ")))
+        Some(CertificateProblem::new(Reason::NoAddress, &foreign.join(", ")))
     }
 
     /// Why the records do not prove that the name belongs to this app.
-    pub fn ownership_trouble(&self, records: &Records) -> Trouble {
+    pub fn ownership_trouble(&self, records: &Records) -> CertificateProblem {
         if let Some(unanswered) = &records.unanswered {
-            return Trouble::new(Reason::DnsUnanswered, unanswered);
+            return CertificateProblem::new(Reason::DnsUnanswered, unanswered);
         }
         if !records.ownership.is_empty() {
-            return Trouble::new(Reason::OwnedElsewhere, &records.ownership.join("; "));
+            return CertificateProblem::new(Reason::OwnedElsewhere, &records.ownership.join("; "));
         }
         if records.addresses.is_empty() {
-            return Trouble::new(Reason::NoRecords, "");
+            return CertificateProblem::new(Reason::NoRecords, "");
         }
         let addresses: Vec<String> = records.addresses.iter().map(ToString::to_string).collect();
-        Trouble::new(Reason::NotOwned, &addresses.join(", "))
+        CertificateProblem::new(Reason::NotOwned, &addresses.join(", "))
     }
 }
 

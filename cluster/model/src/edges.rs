@@ -161,7 +161,7 @@ pub enum Selection {
 
 /// Whether clients are sent to an edge, for the API.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct Standing {
+pub struct EdgeAvailability {
     /// Absent if the cluster's name servers do not hand out addresses of this node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub in_dns: Option<bool>,
@@ -175,7 +175,7 @@ pub struct Standing {
     pub reason: Option<String>,
 }
 
-impl fmt::Display for Standing {
+impl fmt::Display for EdgeAvailability {
     /// For example `announced, not in DNS: it drains`.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let announced = self.announced.map(|yes| if yes { "announced" } else { "not announced" });
@@ -241,28 +241,28 @@ impl Edges {
     /// The ways on which clients reach this node now, and would go to another one after it has left them: by routing, and
     /// by DNS.
     pub fn can_hand_over(&self, own: NodeNumber) -> (bool, bool) {
-        let standing = self.standing(own).unwrap_or_default();
+        let availability = self.availability(own).unwrap_or_default();
         let has_other_address =
             self.in_dns().any(|other| other.edge.node != own && other.edge.unready.is_none());
         (
-            standing.announced == Some(true) && self.has_other_route(own),
-            standing.in_dns == Some(true) && has_other_address,
+            availability.announced == Some(true) && self.has_other_route(own),
+            availability.in_dns == Some(true) && has_other_address,
         )
     }
 
     /// `None` if there is nothing to say: the edge is ready, and neither DNS nor anycast leads to it.
-    pub fn standing(&self, node: NodeNumber) -> Option<Standing> {
+    pub fn availability(&self, node: NodeNumber) -> Option<EdgeAvailability> {
         let KnownEdge { edge, addresses, route, .. } = self.get(node)?;
         let is_served = !addresses.is_empty() && !self.name_servers.is_empty();
         let is_dead = edge.unready == Some(Unready::Dead);
         let reason = edge.unready.map(Unready::words).or(route.and_then(Route::problem));
-        let standing = Standing {
+        let availability = EdgeAvailability {
             in_dns: is_served.then(|| self.in_dns().any(|known| known.edge.node == node)),
             announced: route.map(|route| route == Route::Announced && !is_dead),
             unready: edge.unready,
             reason: reason.map(|(_, words)| words.to_owned()),
         };
-        (standing != Standing::default()).then_some(standing)
+        (availability != EdgeAvailability::default()).then_some(availability)
     }
 }
 
@@ -343,7 +343,7 @@ mod tests {
     #[test]
     fn standing_says_why_an_edge_gets_no_clients() {
         let edges = edges([None, Some(Dead), None, None]);
-        let text = |node| edges.standing(NodeNumber(node)).unwrap().to_string();
+        let text = |node| edges.availability(NodeNumber(node)).unwrap().to_string();
         assert_eq!(
             [text(1), text(2)],
             ["announced, in DNS", "not announced, not in DNS: it does not answer"]

@@ -12,7 +12,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-pub use self::fault::{FaultNews, KnownFault};
+pub use self::fault::{FaultUpdate, KnownFault};
 pub use self::kind::{EventKind, TraceKind};
 use crate::id::{AppId, AppName, MachineId, NodeName, OrgId, OrgSlug, TraceId};
 

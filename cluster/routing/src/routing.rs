@@ -53,9 +53,9 @@ use skein_model::id::{AppId, MachineId, NodeNumber};
 use skein_model::random::Random;
 use skein_model::service::PublicPort;
 use skein_model::snapshot::AppView;
-use state::{Arrival, History, Refusals, ReplayState, Route, Tries, Waiting};
+use state::{Arrival, AttemptResults, History, Refusals, ReplayState, Route, Waiting};
 pub use state::{ReplayCacheState, Routing, Timeouts};
-pub use step::{AttemptTarget, Cause, Choice, RoutingError, Step, Wait, Woken};
+pub use step::{AttemptTarget, Cause, Choice, RoutingError, Step, Wait, WaitEnd};
 
 use crate::autostop::wake::WaitHistory;
 use crate::balance::Constraint;
@@ -79,7 +79,7 @@ impl<S: EdgeResources> Routing<S> {
             history: History { is_replayable: true, ..History::default() },
             replay: ReplayState::default(),
             route: Route { app: app.app.id, constraint: Constraint::default(), named: None },
-            tries: Tries::default(),
+            tries: AttemptResults::default(),
             refusals: Refusals::default(),
             waiting: Waiting { queued: None, start: None, history: WaitHistory::default() },
             deadline: began_at + timeouts.route,
@@ -200,7 +200,7 @@ impl<S: EdgeResources> Routing<S> {
     /// the new target.
     fn route_to(&mut self, app: AppId, constraint: Constraint) {
         self.route = Route { app, constraint, named: None };
-        self.tries = Tries::default();
+        self.tries = AttemptResults::default();
         self.refusals = Refusals::default();
         self.stop_waiting();
     }

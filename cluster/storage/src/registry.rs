@@ -16,6 +16,7 @@ mod config;
 mod digest;
 mod disk;
 mod file;
+mod freshness;
 mod link;
 mod log;
 mod mark;
@@ -26,7 +27,6 @@ mod parts;
 mod propose;
 mod recover;
 mod snapshots;
-mod standing;
 mod state_machine;
 mod transfer;
 mod trouble;
@@ -41,6 +41,8 @@ use bytes::Bytes;
 pub use candidacy::{CHECK_INTERVAL, ElectionGuard};
 use comparison::Comparison;
 pub use config::{RegistryConfig, RegistryError};
+use freshness::Freshness;
+pub use freshness::{Divergence, Outdated};
 use link::Links;
 pub use link::RaftTransport;
 use message::{Request, Response};
@@ -53,12 +55,10 @@ use skein_model::facts::{Facts, Outcome, Proposal};
 use skein_model::node_faults::DiskFaults;
 use skein_model::{NodeNumber, codec};
 use snapshots::SnapshotReceiver;
-use standing::Standing;
-pub use standing::{Divergence, Outdated};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use transfer::transfer_time;
-pub use trouble::Trouble;
+pub use trouble::ReplicationProblem;
 use types::{Raft, Types};
 use view::RaftView;
 
@@ -145,8 +145,8 @@ impl RaftRegistry {
             .map_err(|error| RegistryError::Start(error.to_string()))?;
         // The metrics are empty until Raft has handled its first message.
         raft.with_raft_state(|_| ()).await.map_err(|error| RegistryError::Start(error.to_string()))?;
-        let standing = watch::Sender::new(Standing::new(clock::now()));
-        let comparison = Comparison { raft: raft.clone(), log, links, standing, bound: config.trust_for };
+        let freshness = watch::Sender::new(Freshness::new(clock::now()));
+        let comparison = Comparison { raft: raft.clone(), log, links, freshness, bound: config.trust_for };
         let stop = CancellationToken::new();
         let leader_messages = Arc::<AtomicU64>::default();
         let running = Arc::new(tokio::sync::Mutex::new(()));
@@ -271,7 +271,7 @@ impl RaftRegistry {
         }
         // openraft would block on this message, and on all later ones, until the disk has room.
         if self.0.disk.disk_space.is_full() && !matches!(request, Request::Propose { .. } | Request::Report) {
-            return Err(Trouble::DiskFull.to_string());
+            return Err(ReplicationProblem::DiskFull.to_string());
         }
         let raft = &self.0.raft;
         let comparison = &self.0.comparison;
@@ -281,7 +281,7 @@ impl RaftRegistry {
                 // Raft itself refuses a shorter log than the stored one, and its answer makes the candidate hold back.
                 let last = request.last_log_id;
                 let own = comparison.log.mark.end();
-                if last >= own.stored && !comparison.standing.borrow().may_vote_for(last, &own) {
+                if last >= own.stored && !comparison.freshness.borrow().may_vote_for(last, &own) {
                     return Err("the candidate may lack entries that this node has confirmed".to_owned());
                 }
                 Response::Vote(raft.vote(request).await.map_err(|error| error.to_string())?)

@@ -47,13 +47,13 @@ pub struct Capture {
 
 /// The entries of a tree, and the contents of its regular files except for those that were known.
 #[derive(Debug)]
-pub struct Moment {
+pub struct CapturedTree {
     /// In the order of [`Scanner::scan`].
     pub items: Vec<Item>,
     pub staging: Staging,
 }
 
-impl Moment {
+impl CapturedTree {
     pub fn build(self, shift: &IdShift) -> io::Result<UnfinishedCopy> {
         self.staging.build(self.items, shift)
     }
@@ -119,7 +119,7 @@ impl Capture {
     }
 
     /// Nothing may change the tree until this returns.
-    pub fn complete(mut self, is_cancelled: &dyn Fn() -> bool) -> io::Result<Moment> {
+    pub fn complete(mut self, is_cancelled: &dyn Fn() -> bool) -> io::Result<CapturedTree> {
         let mut paths = Paths::default();
         let mut items = Vec::new();
         let mut fresh = BTreeSet::new();
@@ -142,7 +142,7 @@ impl Capture {
             Ok(())
         })?;
         check_cancelled(is_cancelled)?;
-        Ok(Moment { items, staging: self.staging })
+        Ok(CapturedTree { items, staging: self.staging })
     }
 }
 

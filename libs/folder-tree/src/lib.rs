@@ -23,7 +23,7 @@ mod staging;
 mod walk;
 
 pub use archive::{SentAhead, pack, pack_ahead, unpack};
-pub use capture::{Advance, Capture, Moment, copy};
+pub use capture::{Advance, Capture, CapturedTree, copy};
 pub use content::open_content;
 pub use difference::Difference;
 pub use disk::Disk;

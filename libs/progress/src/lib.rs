@@ -21,10 +21,10 @@ tokio::task_local! {
 
 /// Clones share it. It outlives the restarts of its task.
 #[derive(Debug, Clone, Default)]
-pub struct Progress(Arc<Mutex<Notes>>);
+pub struct Progress(Arc<Mutex<ProgressState>>);
 
 #[derive(Debug, Default)]
-struct Notes {
+struct ProgressState {
     succeeded_at: Option<Instant>,
     error: Option<(String, Instant)>,
     is_failing: bool,
@@ -49,7 +49,7 @@ impl Progress {
         CURRENT.scope(self.clone(), task)
     }
 
-    fn notes(&self) -> MutexGuard<'_, Notes> {
+    fn notes(&self) -> MutexGuard<'_, ProgressState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -74,7 +74,7 @@ fn current() -> Option<Progress> {
     CURRENT.try_with(Progress::clone).ok()
 }
 
-fn write(change: impl FnOnce(&mut Notes)) {
+fn write(change: impl FnOnce(&mut ProgressState)) {
     if let Some(progress) = current() {
         change(&mut progress.notes());
     }

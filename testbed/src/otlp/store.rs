@@ -75,7 +75,7 @@ impl Group {
 
 /// The traces in which a group has spans.
 #[derive(Debug, Default)]
-struct Holdings {
+struct GroupTraces {
     oldest_first: VecDeque<String>,
     weight: usize,
 }
@@ -85,7 +85,7 @@ struct Traces {
     by_id: BTreeMap<String, StoredTrace>,
     /// The trace id for each request id.
     by_request: BTreeMap<String, String>,
-    groups: BTreeMap<Group, Holdings>,
+    groups: BTreeMap<Group, GroupTraces>,
 }
 
 #[derive(Debug)]
@@ -209,7 +209,7 @@ impl Traces {
             {
                 return;
             }
-            let size = |holdings: &Holdings| {
+            let size = |holdings: &GroupTraces| {
                 if has_too_many_traces { holdings.oldest_first.len() } else { holdings.weight }
             };
             let Some((group, holdings)) = self.groups.iter_mut().max_by_key(|(_, holdings)| size(holdings))

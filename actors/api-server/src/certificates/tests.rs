@@ -1,5 +1,5 @@
 use serde_json::json;
-use skein_model::domain::{Configured, Proof, Reason, Trouble};
+use skein_model::domain::{CertificateProblem, Configured, Proof, Reason};
 use skein_model::facts::Certificate;
 use skein_model::facts::{Address, AddressKind, Fact, Issuance, Ownership, Settings};
 use skein_model::{AppId, NetworkId, OrgId};
@@ -111,7 +111,7 @@ fn missing_dns_records_are_named_in_the_response() {
         host: name.parse().unwrap(),
         failures: 1,
         next_ms: DAY,
-        trouble: Some(Trouble::new(Reason::NoAddress, "")),
+        trouble: Some(CertificateProblem::new(Reason::NoAddress, "")),
         limited_ms: Some(DAY),
         configured,
         at_ms: 1000,

@@ -9,8 +9,8 @@ use skein_model::facts::{Command, Facts};
 use skein_model::machine::MachineJson;
 use skein_model::record::MachineRecord;
 use skein_model::{AppId, MachineId, NodeName, NodeNumber, VolumeId};
-use skein_node::Chores;
-use skein_releases::fleet::{Chore, FleetError, Host, Outlook};
+use skein_node::LocalTasks;
+use skein_releases::fleet::{FleetError, Host, LocalStatus, LocalTask};
 use skein_storage::registry::Registry as _;
 use tokio::sync::watch;
 
@@ -24,13 +24,13 @@ const CONNECTED_WITHIN: Duration = Duration::from_millis(3_200);
 #[derive(Clone)]
 pub(super) struct NodeHost {
     state: ApiState,
-    chores: Arc<Chores>,
+    local_tasks: Arc<LocalTasks>,
 }
 
 impl NodeHost {
     pub(super) fn new(state: &ApiState) -> Self {
-        let chores = Chores::new(state.node().machines.clone(), state.node().registry.clone());
-        Self { state: state.clone(), chores: Arc::new(chores) }
+        let local_tasks = LocalTasks::new(state.node().machines.clone(), state.node().registry.clone());
+        Self { state: state.clone(), local_tasks: Arc::new(local_tasks) }
     }
 }
 
@@ -46,9 +46,9 @@ impl Host for NodeHost {
         self.state.node().registry.watch()
     }
 
-    fn outlook(&self) -> Outlook {
+    fn local_status(&self) -> LocalStatus {
         let registry = &self.state.node().registry;
-        Outlook {
+        LocalStatus {
             now_ms: clock::unix_ms(),
             snapshot: self.state.node().reader.load(),
             is_leader: registry.status().leader == Some(self.number()),
@@ -104,7 +104,7 @@ impl Host for NodeHost {
         Ok(self.state.node().backups.send_ahead(from, to, node).await.map_err(ApiError::from)?)
     }
 
-    async fn perform(&self, chore: Chore) -> Result<(), FleetError> {
-        Ok(self.chores.perform(chore).await.map_err(ApiError::from)?)
+    async fn perform(&self, local_task: LocalTask) -> Result<(), FleetError> {
+        Ok(self.local_tasks.perform(local_task).await.map_err(ApiError::from)?)
     }
 }

@@ -6,7 +6,7 @@ use axum::extract::State;
 use axum::response::Response;
 use skein_api_types::actors::CrashActorJson;
 use skein_api_types::{LinkJson, LinksJson};
-use skein_model::event::FaultNews;
+use skein_model::event::FaultUpdate;
 use skein_model::node_faults::NodeFaults;
 use skein_node::actor_tree::CrashError;
 
@@ -77,7 +77,7 @@ pub(super) async fn set_faults(
 /// Tells this node about the faults of its testbed, so that it links their effects to them.
 pub(super) async fn learn_of_faults(
     State(state): State<ApiState>,
-    JsonBody(news): JsonBody<FaultNews>,
+    JsonBody(news): JsonBody<FaultUpdate>,
 ) -> Result<Response, ApiError> {
     check_allowed(&state)?;
     state.node().events.learn_of_faults(news);

@@ -112,11 +112,11 @@ fn add_process(families: &mut Families, node: &NodeHandle) {
 fn add_edges(families: &mut Families, node: &NodeHandle) {
     let edges = node.edges.current();
     let gauges = edges.all.iter().flat_map(|known| {
-        let standing = edges.standing(known.edge.node).unwrap_or_default();
+        let availability = edges.availability(known.edge.node).unwrap_or_default();
         let problem = known.route.and_then(|route| route.problem());
         let reason =
             known.edge.unready.map(|unready| unready.words()).or(problem).map_or("", |(name, _)| name);
-        [("dns", standing.in_dns), ("anycast", standing.announced)].into_iter().filter_map(
+        [("dns", availability.in_dns), ("anycast", availability.announced)].into_iter().filter_map(
             move |(way, yes)| {
                 let labels = vec![
                     ("edge", known.name.to_string()),

@@ -138,7 +138,7 @@ pub(super) async fn nodes(State(state): State<ApiState>) -> Response {
             // Port 0 means an unknown API address.
             api: view.map_or_else(|| SocketAddr::new(node.backhaul.ip(), 0), |view| view.record.api),
             api_tls: facts.entrance(number).and_then(|entrance| entrance.api),
-            edge: edges.standing(number),
+            edge: edges.availability(number),
             build: view.map(|view| Build::from_record(&view.record.build, facts.level())).unwrap_or_default(),
         }
     });

@@ -6,7 +6,7 @@ use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
-use folder_tree::{Disk, FileId, IdShift, Item, Moment, Staging};
+use folder_tree::{CapturedTree, Disk, FileId, IdShift, Item, Staging};
 use rustic_core::Id;
 use rustic_core::repofile::PackId;
 use skein_cluster::identity::sha256;
@@ -53,7 +53,7 @@ impl Repository {
             staging.create_content(item.id)?.set_len(item.stamp.size)?;
         }
         self.read(&uses, |place, bytes| write_sparse(&staging.content(place.file)?, place.offset, bytes))?;
-        Ok(Moment { items, staging }.build(shift)?.finish()?)
+        Ok(CapturedTree { items, staging }.build(shift)?.finish()?)
     }
 
     fn layout(&self, snapshot: Id, volume: &VolumeId) -> Result<Layout, BackupError> {

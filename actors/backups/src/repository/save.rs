@@ -8,7 +8,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use folder_tree::{Advance, Capture, Item, Moment, Paths, Scanner, open_content};
+use folder_tree::{Advance, Capture, CapturedTree, Item, Paths, Scanner, open_content};
 use rustic_core::repofile::SnapshotFile;
 use rustic_core::{BackupOptions, FileType, Id, ParentOptions, ReadBackend as _};
 use skein_cluster::identity::sha256;
@@ -119,7 +119,7 @@ impl Saving {
     }
 
     /// Returns the id of the snapshot, which has the tag `backup`.
-    pub(crate) fn finish(self, moment: &Moment, backup: &str) -> Result<Id, BackupError> {
+    pub(crate) fn finish(self, moment: &CapturedTree, backup: &str) -> Result<Id, BackupError> {
         let mut snapshot = SnapshotFile::default();
         snapshot.tags.add(backup.to_owned());
         let snapshot = self.archive(snapshot, |feed| {

@@ -29,12 +29,12 @@ pub(super) struct Source(Mutex<Option<Receiver<Entry>>>);
 pub(super) struct Feed {
     entries: SyncSender<Entry>,
     backend: Arc<Backend>,
-    tally: Tally,
+    tally: FileCounts,
     apparent_bytes: u64,
 }
 
 #[derive(Default)]
-pub(super) struct Tally {
+pub(super) struct FileCounts {
     files: u64,
     unread: Arc<AtomicU64>,
 }
@@ -42,7 +42,7 @@ pub(super) struct Tally {
 pub(super) fn channel(backend: Arc<Backend>) -> (Feed, Source) {
     let (entries, receiver) = sync_channel(WAITING_ENTRIES);
     (
-        Feed { entries, backend, tally: Tally::default(), apparent_bytes: 0 },
+        Feed { entries, backend, tally: FileCounts::default(), apparent_bytes: 0 },
         Source(Mutex::new(Some(receiver))),
     )
 }
@@ -79,12 +79,12 @@ impl Feed {
         )))
     }
 
-    pub(super) fn end(self) -> Tally {
+    pub(super) fn end(self) -> FileCounts {
         self.tally
     }
 }
 
-impl Tally {
+impl FileCounts {
     pub(super) fn is_in(&self, snapshot: &SnapshotFile) -> bool {
         let files = snapshot.summary.as_ref().map(|summary| summary.total_files_processed);
         files == Some(self.files) && self.unread.load(Ordering::Relaxed) == 0

@@ -17,12 +17,12 @@ use crate::handle::Backups;
 use crate::opened::Opened;
 use crate::placement::{Places, carried_facts, place};
 use crate::requests::Request;
-use crate::s3::Patience;
+use crate::s3::RetryLimit;
 
 impl Backups {
     pub(super) async fn restore_cluster(&self, request: RestoreBackup) -> Result<RestoredJson, BackupError> {
         let _busy = self.busy.lock().await;
-        let store = self.store_or_own(request.store, Patience::Minutes)?;
+        let store = self.store_or_own(request.store, RetryLimit::Minutes)?;
         let mut backup = Opened::find(store, request.key.parse()?, request.backup.as_deref()).await?;
         let own = self.facts();
         let begin = Command::BeginRestore { backup: backup.id.clone() };
@@ -130,7 +130,7 @@ impl Backups {
     /// Returns a note for each volume whose files the backup lacks.
     async fn add_volumes(&self, backup: &Opened, places: &Places) -> Result<Vec<String>, BackupError> {
         let mut notes = Vec::new();
-        let vault = self.vault(&backup.store, backup.key.public())?;
+        let repositories = self.repositories(&backup.store, backup.key.public())?;
         for volume in backup.volumes() {
             let volume = Volume { node: places[&volume.node], ..volume.clone() };
             let object = backup.parts.get(&volume_part(&volume.id));
@@ -144,7 +144,7 @@ impl Backups {
                 self.config.registry.propose(Command::PutVolume { volume }).await?;
                 continue;
             };
-            self.add_volume(&vault, Some(backup), (&volume.id.clone(), object), volume).await?;
+            self.add_volume(&repositories, Some(backup), (&volume.id.clone(), object), volume).await?;
         }
         Ok(notes)
     }

@@ -14,8 +14,8 @@ use super::search::{Found, Search};
 use crate::cipher::BackupKey;
 use crate::error::BackupError;
 use crate::handle::Backups;
-use crate::requests::{Request, Vault};
-use crate::s3::Patience;
+use crate::requests::{Repositories, Request};
+use crate::s3::RetryLimit;
 
 #[derive(Clone, Copy)]
 struct Place {
@@ -89,8 +89,8 @@ impl Backups {
         let public = key
             .as_ref()
             .map_or_else(|| self.destination().map(|(_, own)| own.key), |key| Ok(key.public()))?;
-        let store = self.store_or_own(request.store, Patience::Minutes)?;
-        let vault = self.vault(&store, public)?;
+        let store = self.store_or_own(request.store, RetryLimit::Minutes)?;
+        let repositories = self.repositories(&store, public)?;
         let summaries = store.summaries_for(public, request.backup.as_deref()).await?;
         let search = Search { facts: self.facts(), store, key, summaries };
         let mut wanted = BTreeSet::from_iter(request.volumes);
@@ -108,7 +108,7 @@ impl Backups {
         let mut restored = RestoredJson { apps, ..RestoredJson::default() };
         let mut errors = Vec::new();
         for (place, found) in planned {
-            errors.extend(self.bring_back(&vault, &found, place, &mut restored).await.err());
+            errors.extend(self.bring_back(&repositories, &found, place, &mut restored).await.err());
             restored.backup = restored.backup.max(found.backup_id);
         }
         restored.volumes = restored.copies.len();
@@ -121,7 +121,7 @@ impl Backups {
 
     async fn bring_back(
         &self,
-        vault: &Vault,
+        repositories: &Repositories,
         found: &Found,
         place: Place,
         restored: &mut RestoredJson,
@@ -131,7 +131,7 @@ impl Backups {
             let id = VolumeId::generate(clock::unix_ms(), &mut Entropy::default());
             // It keeps its age, by which scaling down chooses, and a later restore knows it.
             let volume = Volume { id: id.clone(), app: found.app.id, node: place.node, ..original.clone() };
-            self.add_volume(vault, found.backup.as_ref(), (&original.id, object), volume).await?;
+            self.add_volume(repositories, found.backup.as_ref(), (&original.id, object), volume).await?;
             restored.copies.push(RestoredVolumeJson {
                 original: original.id.clone(),
                 id: id.clone(),

@@ -147,7 +147,7 @@ async fn wrong_external_account_is_reported_as_a_refused_account() {
         let (directory, root, _requests) = start_acme_server(Some(kind));
         let config = AcmeConfig { roots: vec![root], ..AcmeConfig::default() };
         let failure = Authority::register(&config, &directory).await.err().unwrap();
-        let expected = Trouble::new(Reason::AccountRefused, "the key id is not known");
+        let expected = CertificateProblem::new(Reason::AccountRefused, "the key id is not known");
         assert_eq!(failure.trouble, expected, "{kind}");
     }
 }
@@ -159,7 +159,8 @@ async fn order_fails_without_a_validation_if_the_challenge_type_is_not_offered()
     let (authority, _) = Authority::register(&config, &directory).await.unwrap();
     let host = "www.example.org".parse().unwrap();
     let request = CertificateRequest::new(&host).unwrap();
-    let publish = |_: Challenge| -> BoxFuture<'static, Result<(), Trouble>> { Box::pin(async { Ok(()) }) };
+    let publish =
+        |_: Challenge| -> BoxFuture<'static, Result<(), CertificateProblem>> { Box::pin(async { Ok(()) }) };
     for (kind, has_validated) in [(ChallengeKind::TlsAlpn01, false), (ChallengeKind::Http01, true)] {
         let ordered = authority.order_certificate(&host, &request, kind, None, 0, &publish).await;
         assert_eq!(ordered.unwrap_err().recovery, Recovery::OtherChallenge { has_validated }, "{kind:?}");

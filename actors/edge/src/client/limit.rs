@@ -12,7 +12,7 @@ use skein_model::tls::limit::client_key;
 use tokio::task::AbortHandle;
 
 use crate::client::connection::Connection;
-use crate::client::holdings::{Activity, ClientKey, Holdings};
+use crate::client::port_connections::{Activity, ClientKey, PortConnections};
 
 /// For this long, in milliseconds, a client can't take back a descriptor that it had to give up.
 const CAP_MS: u64 = 10_000;
@@ -30,14 +30,14 @@ pub(crate) struct Clients {
 
 #[derive(Debug, Default)]
 struct Table {
-    ports: BTreeMap<u64, Holdings<Arc<OpenConnection>>>,
-    cap: Option<Cap>,
+    ports: BTreeMap<u64, PortConnections<Arc<OpenConnection>>>,
+    cap: Option<ClientCap>,
     next_warning_ms: u64,
 }
 
 /// The client that last gave up a descriptor, and the connections that it has left.
 #[derive(Debug, Clone, Copy)]
-struct Cap {
+struct ClientCap {
     client: ClientKey,
     count: usize,
     until_ms: u64,
@@ -96,7 +96,7 @@ impl Table {
         let port = self.ports.values_mut().max_by_key(|port| port.largest())?;
         let (_, client) = port.largest()?;
         let displaced = port.displace(own, |connection| connection.activity())?;
-        self.cap = Some(Cap { client, count: self.count_of(client).max(1), until_ms: now_ms + CAP_MS });
+        self.cap = Some(ClientCap { client, count: self.count_of(client).max(1), until_ms: now_ms + CAP_MS });
         Some(displaced)
     }
 }
@@ -111,7 +111,7 @@ pub(crate) struct PortLimit {
 
 impl PortLimit {
     pub(crate) fn open_count(&self) -> usize {
-        self.clients.table().ports.get(&self.port).map_or(0, Holdings::total)
+        self.clients.table().ports.get(&self.port).map_or(0, PortConnections::total)
     }
 
     /// Counts a new connection, and closes another one if it needs the room. `None` if the new one has to be closed.

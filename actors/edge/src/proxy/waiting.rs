@@ -4,7 +4,7 @@
 use skein_clock as clock;
 use skein_model::attr;
 use skein_model::snapshot::Snapshot;
-use skein_routing::routing::{Routing, Wait, Woken};
+use skein_routing::routing::{Routing, Wait, WaitEnd};
 
 use crate::proxy::state::ProxyState;
 use crate::shared::trace::Trace;
@@ -39,7 +39,7 @@ pub(crate) async fn wait(
         }
     };
     let turn = tokio::time::timeout_at(until.into(), place.wait_for_turn(change)).await;
-    let woken = if turn.is_ok() { Woken::Turn } else { Woken::TimedOut };
+    let woken = if turn.is_ok() { WaitEnd::Turn } else { WaitEnd::TimedOut };
     let snapshot = state.reader.load();
     let estimates = state.estimates.load();
     routing.on_wake(woken, &state.routing_inputs(&snapshot, &estimates, clock::now()));

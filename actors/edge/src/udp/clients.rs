@@ -54,16 +54,16 @@ const SHARE_INTERVAL_MS: u64 = 5_000;
 const SHARE_WITH: usize = 8;
 
 /// A flow with its Machine, and whether that has answered (`ToClient`) or another edge has named it (`ToEdge`).
-type FlowNews = (Direction, FlowKey, MachineId);
+type FlowUpdate = (Direction, FlowKey, MachineId);
 
 /// The socket of a public address and port.
 pub(super) struct PublicSocket {
     socket: UdpSocket,
     pub(super) bound: SocketAddr,
     /// The flows to which a Machine has sent a datagram, for the task that owns the table of flows.
-    answered_flows_sender: mpsc::Sender<FlowNews>,
+    answered_flows_sender: mpsc::Sender<FlowUpdate>,
     /// Locked by [`UdpServices::receive`] while it runs.
-    answered_flows: Mutex<mpsc::Receiver<FlowNews>>,
+    answered_flows: Mutex<mpsc::Receiver<FlowUpdate>>,
     flow_count: AtomicUsize,
 }
 

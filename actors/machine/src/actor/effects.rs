@@ -55,10 +55,10 @@ impl LiveMachine {
                     // process running: that of an earlier process of this node, or one that has failed.
                     let adoptable = self.stored.adopt.take();
                     if adoptable.as_ref().is_some_and(Adoptable::is_waiting) {
-                        self.story.on_adoption();
+                        self.pending_events.on_adoption();
                     }
                     if let Some(prepared) = self.entry.take_preparation() {
-                        self.story.continue_start(&prepared);
+                        self.pending_events.continue_start(&prepared);
                     }
                     // An adopted process was started earlier, so its start can't be measured.
                     self.measured_start = adoptable.is_none().then(|| (StartKind::Start, clock::now()));
@@ -104,7 +104,7 @@ impl LiveMachine {
         match run {
             Ok((run, mut tasks)) => {
                 // The task that fetches and unpacks the image reports that as a part of the start.
-                if let Some(start) = self.story.start_span() {
+                if let Some(start) = self.pending_events.start_span() {
                     tasks = tasks
                         .into_iter()
                         .map(|task| Box::pin(skein_events::within(start, task)) as _)

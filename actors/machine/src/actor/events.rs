@@ -20,7 +20,10 @@ impl LiveMachine {
             ProcessEvent::Running => {
                 if let Some(run) = self.run(number) {
                     run.resume_checks();
-                    self.story.on_process(skein_events::now_us()).into_iter().for_each(skein_events::emit);
+                    self.pending_events
+                        .on_process(skein_events::now_us())
+                        .into_iter()
+                        .for_each(skein_events::emit);
                 }
                 Input::ProcessStarted(number)
             }
@@ -62,7 +65,7 @@ impl LiveMachine {
         let Some(run) = self.run(number) else { return };
         run.set_open();
         if let Err(error) = &outcome {
-            self.story
+            self.pending_events
                 .on_not_listening(error, skein_events::now_us())
                 .into_iter()
                 .for_each(skein_events::emit);
@@ -88,7 +91,7 @@ impl LiveMachine {
         if let Some((name, before)) = run.check(index)
             && (before == Status::Critical) != failure.is_some()
         {
-            skein_events::emit(self.story.on_check(name, failure, skein_events::now_us()));
+            skein_events::emit(self.pending_events.on_check(name, failure, skein_events::now_us()));
         }
         run.set_check(index, status, output);
         if run.is_healthy() != was_healthy {

@@ -13,8 +13,8 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::TaskTracker;
 
 use super::pauses::Pauses;
+use super::pending_events::PendingEvents;
 use super::save::Saver;
-use super::story::Story;
 use crate::config::plan::{self, Plan};
 use crate::error::MachineError;
 use crate::life::{Desired, Input, Lifecycle, Refusal};
@@ -33,7 +33,7 @@ pub(crate) struct LiveMachine {
     pub(super) run: Option<Run>,
     /// The start or resumption that is measured: it lasts until the Machine is started and healthy.
     pub(super) measured_start: Option<(StartKind, Instant)>,
-    pub(super) story: Story,
+    pub(super) pending_events: PendingEvents,
     pub(super) saver: Saver,
     /// Answered once no process is left.
     pub(super) closers: Vec<RpcReplyPort<()>>,
@@ -71,7 +71,7 @@ impl LiveMachine {
         Ok(Self {
             _guard: token.clone().drop_guard(),
             token,
-            story: Story::new(stored.id, stored.app, stored.app_name.as_str()),
+            pending_events: PendingEvents::new(stored.id, stored.app, stored.app_name.as_str()),
             shared,
             entry,
             stored,

@@ -12,7 +12,7 @@ use skein_model::machine::{MachineEvent, MachineState};
 use skein_model::sixpn::PrivateAddress;
 
 use crate::actor::live_machine::{LiveMachine, StartKind};
-use crate::actor::story::Change;
+use crate::actor::pending_events::Change;
 use crate::config::plan::Plan;
 use crate::life::Source;
 use crate::run::Run;
@@ -28,7 +28,10 @@ impl LiveMachine {
             details: request.as_ref(),
             error: self.lifecycle.error(),
         };
-        self.story.on_change(change, skein_events::now_us()).into_iter().for_each(skein_events::emit);
+        self.pending_events
+            .on_change(change, skein_events::now_us())
+            .into_iter()
+            .for_each(skein_events::emit);
         let timestamp = clock::unix_ms();
         let exit = request.as_mut().and_then(|request| request.get_mut("exit_event")?.as_object_mut());
         if let Some(exit) = exit {
@@ -72,7 +75,7 @@ impl LiveMachine {
         let is_healthy = self.run.as_ref().is_none_or(Run::is_healthy);
         self.measure_start(is_healthy);
         if self.stored.state == MachineState::Started && is_healthy {
-            self.story.on_ready(skein_events::now_us()).into_iter().for_each(skein_events::emit);
+            self.pending_events.on_ready(skein_events::now_us()).into_iter().for_each(skein_events::emit);
         }
         let view = MachineStatus {
             stored: self.stored.clone(),

@@ -7,7 +7,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use folder_tree::{Capture, IdShift, Moment};
+use folder_tree::{Capture, CapturedTree, IdShift};
 use skein_clock as clock;
 use skein_model::{AppId, SnapshotId, VolumeId};
 use tokio::sync::OwnedMutexGuard;
@@ -71,7 +71,7 @@ pub struct HeldVolume {
 }
 
 impl HeldVolume {
-    pub async fn complete(self, capture: Capture) -> Result<Moment, MachineError> {
+    pub async fn complete(self, capture: Capture) -> Result<CapturedTree, MachineError> {
         self.while_paused(|is_cancelled| capture.complete(is_cancelled)).await
     }
 

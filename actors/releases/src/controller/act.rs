@@ -8,31 +8,31 @@ use skein_model::facts::Command;
 
 use super::action::{Action, Repair};
 use crate::error::RolloutError;
-use crate::fleet::{Chore, FleetError, Host, Order};
+use crate::fleet::{FleetError, Host, LocalTask, Order};
 use crate::history::History;
-use crate::record::Survey;
+use crate::record::AppReport;
 use crate::run::Run;
 
 /// Each action can be repeated, so the cluster store hears of it only afterwards.
 pub(super) async fn act(host: impl Host, action: Action) -> Result<(), RolloutError> {
     let receipt = match action {
-        Action::Chore(chore) => {
-            host.perform(chore.clone()).await?;
-            match chore {
-                Chore::Deferred(deferred) => {
+        Action::LocalTask(local_task) => {
+            host.perform(local_task.clone()).await?;
+            match local_task {
+                LocalTask::Deferred(deferred) => {
                     Some(Command::EndDeferred { machine: deferred.machine, id: deferred.id })
                 }
-                Chore::RemoveFiles(id) => Some(Command::EndVolume { id }),
-                Chore::DestroyOrphan(_)
-                | Chore::Start(_)
-                | Chore::Restart(_)
-                | Chore::Stop(_)
-                | Chore::Sweep => None,
+                LocalTask::RemoveFiles(id) => Some(Command::EndVolume { id }),
+                LocalTask::DestroyOrphan(_)
+                | LocalTask::Start(_)
+                | LocalTask::Restart(_)
+                | LocalTask::Stop(_)
+                | LocalTask::Sweep => None,
             }
         }
-        Action::Restart(restart, chores) => {
-            for chore in chores {
-                match host.perform(chore).await {
+        Action::Restart(restart, local_tasks) => {
+            for local_task in local_tasks {
+                match host.perform(local_task).await {
                     Ok(()) | Err(FleetError::NotFound(_)) => {}
                     Err(error) => return Err(error.into()),
                 }
@@ -44,7 +44,7 @@ pub(super) async fn act(host: impl Host, action: Action) -> Result<(), RolloutEr
             Some(Command::ReportMachines { app, number, node: host.number(), machines })
         }
         Action::Adopt(app) => {
-            Survey::of(&host.fleet(app, 0)).await?.adopt(&host.current_facts(), app, host.number())?
+            AppReport::of(&host.fleet(app, 0)).await?.adopt(&host.current_facts(), app, host.number())?
         }
         Action::Complain(error) => return Err(error.into()),
     };

@@ -7,7 +7,7 @@ use skein_api_types::releases::Assignment;
 use skein_model::facts::{DueRestart, ReleasedMachine};
 use skein_model::{AppId, MachineId, VolumeId};
 
-use crate::fleet::Chore;
+use crate::fleet::LocalTask;
 use crate::history::UnreadableRelease;
 use crate::machine::Role;
 
@@ -22,9 +22,9 @@ pub(crate) enum Subject {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Action {
-    Chore(Chore),
+    LocalTask(LocalTask),
     /// Gives the processes of an app the secrets that changed while the node was unreachable.
-    Restart(DueRestart, Vec<Chore>),
+    Restart(DueRestart, Vec<LocalTask>),
     Repair {
         app: AppId,
         number: u32,
@@ -52,15 +52,17 @@ pub(crate) enum Repair {
 impl fmt::Display for Action {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Chore(Chore::Deferred(deferred)) => {
+            Self::LocalTask(LocalTask::Deferred(deferred)) => {
                 write!(f, "do the deferred work on Machine {}", deferred.machine)
             }
-            Self::Chore(Chore::DestroyOrphan(id)) => write!(f, "destroy Machine {id}, whose app is gone"),
-            Self::Chore(Chore::Start(id)) => write!(f, "start Machine {id}"),
-            Self::Chore(Chore::Restart(id)) => write!(f, "restart Machine {id}"),
-            Self::Chore(Chore::Stop(id)) => write!(f, "stop Machine {id}"),
-            Self::Chore(Chore::RemoveFiles(id)) => write!(f, "remove the files of volume {id}"),
-            Self::Chore(Chore::Sweep) => write!(f, "remove old snapshots and copies"),
+            Self::LocalTask(LocalTask::DestroyOrphan(id)) => {
+                write!(f, "destroy Machine {id}, whose app is gone")
+            }
+            Self::LocalTask(LocalTask::Start(id)) => write!(f, "start Machine {id}"),
+            Self::LocalTask(LocalTask::Restart(id)) => write!(f, "restart Machine {id}"),
+            Self::LocalTask(LocalTask::Stop(id)) => write!(f, "stop Machine {id}"),
+            Self::LocalTask(LocalTask::RemoveFiles(id)) => write!(f, "remove the files of volume {id}"),
+            Self::LocalTask(LocalTask::Sweep) => write!(f, "remove old snapshots and copies"),
             Self::Restart(..) => write!(f, "give Machines their secrets"),
             Self::Repair { number, .. } => write!(f, "reconcile Machines with release v{number}"),
             Self::Report { number, .. } => write!(f, "report the Machines of release v{number}"),

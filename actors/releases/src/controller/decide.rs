@@ -11,18 +11,18 @@ use skein_model::{AppId, MachineId, NodeNumber};
 
 use super::action::{Action, Subject};
 use super::missed::OwnMachines;
-use crate::fleet::{Chore, Outlook};
+use crate::fleet::{LocalStatus, LocalTask};
 use crate::health::run_of;
 use crate::machine::exists;
 
 /// After this time, a node that has started has heard of all live nodes.
 const GOSSIP_TIME: Duration = Duration::from_secs(10);
 
-pub(crate) struct Situation<'a> {
+pub(crate) struct ControllerInput<'a> {
     pub(crate) node: NodeNumber,
     /// Read after the Machines, so that they have every app for which one was made.
     pub(crate) facts: &'a Facts,
-    pub(crate) outlook: &'a Outlook,
+    pub(crate) local_status: &'a LocalStatus,
     pub(crate) uptime: Duration,
     /// Directly after a start, the facts may be older than the node's Machines.
     pub(crate) has_caught_up: bool,
@@ -39,41 +39,44 @@ pub(crate) struct Decision {
     pub(crate) has_timers: bool,
 }
 
-pub(crate) fn decide(situation: &Situation<'_>, machines: Vec<(AppId, MachineJson)>) -> Decision {
-    let Situation { node, facts, outlook, has_caught_up, .. } = *situation;
+pub(crate) fn decide(situation: &ControllerInput<'_>, machines: Vec<(AppId, MachineJson)>) -> Decision {
+    let ControllerInput { node, facts, local_status, has_caught_up, .. } = *situation;
     let mut decision = Decision::default();
     let mut apps: BTreeMap<AppId, Vec<MachineJson>> = BTreeMap::new();
     for (app, machine) in
         machines.into_iter().filter(|(_, machine)| exists(machine) && !facts.is_destroyed(machine.id))
     {
         if has_caught_up && facts.is_destroyed_app(app) {
-            decision
-                .actions
-                .insert(Subject::Machine(machine.id), Action::Chore(Chore::DestroyOrphan(machine.id)));
+            decision.actions.insert(
+                Subject::Machine(machine.id),
+                Action::LocalTask(LocalTask::DestroyOrphan(machine.id)),
+            );
         } else {
             decision.add_timed_start(situation, app, &machine);
             apps.entry(app).or_default().push(machine);
         }
     }
     for volume in facts.all_volumes().filter(|volume| volume.node == node && volume.is_destroyed) {
-        decision
-            .actions
-            .insert(Subject::Volume(volume.id.clone()), Action::Chore(Chore::RemoveFiles(volume.id.clone())));
+        decision.actions.insert(
+            Subject::Volume(volume.id.clone()),
+            Action::LocalTask(LocalTask::RemoveFiles(volume.id.clone())),
+        );
     }
     for deferred in facts.deferred_for(node) {
-        decision
-            .actions
-            .insert(Subject::Machine(deferred.machine), Action::Chore(Chore::Deferred(Arc::clone(deferred))));
+        decision.actions.insert(
+            Subject::Machine(deferred.machine),
+            Action::LocalTask(LocalTask::Deferred(Arc::clone(deferred))),
+        );
     }
-    if has_caught_up && outlook.trusts_registry && facts.level() >= RELEASES_LEVEL {
+    if has_caught_up && local_status.trusts_registry && facts.level() >= RELEASES_LEVEL {
         decision.add_missed(situation, apps);
     }
     decision
 }
 
 impl Decision {
-    fn add_missed(&mut self, situation: &Situation<'_>, mut apps: BTreeMap<AppId, Vec<MachineJson>>) {
-        let Situation { node, facts, outlook, .. } = *situation;
+    fn add_missed(&mut self, situation: &ControllerInput<'_>, mut apps: BTreeMap<AppId, Vec<MachineJson>>) {
+        let ControllerInput { node, facts, local_status, .. } = *situation;
         let due: BTreeMap<_, _> =
             facts.due_restarts().filter(|due| due.node == node).map(|due| (due.app, *due)).collect();
         let remembering = facts
@@ -93,7 +96,7 @@ impl Decision {
             {
                 continue;
             }
-            let own = OwnMachines { facts, node, app, machines, now_ms: outlook.now_ms };
+            let own = OwnMachines { facts, node, app, machines, now_ms: local_status.now_ms };
             // One after the other, since an update keeps a Machine stopped that the restart would start.
             let action =
                 due.get(&app).map(|due| own.restart(*due)).or_else(|| own.follow_release().transpose());
@@ -102,8 +105,8 @@ impl Decision {
         }
     }
 
-    fn add_timed_start(&mut self, situation: &Situation<'_>, app: AppId, machine: &MachineJson) {
-        let Outlook { snapshot, now_ms, is_connected, .. } = situation.outlook;
+    fn add_timed_start(&mut self, situation: &ControllerInput<'_>, app: AppId, machine: &MachineJson) {
+        let LocalStatus { snapshot, now_ms, is_connected, .. } = situation.local_status;
         let watched = machine.config.standbys();
         let period = machine.config.schedule();
         self.has_timers |= !watched.is_empty() || period.is_some();
@@ -127,7 +130,8 @@ impl Decision {
         let is_resting =
             matches!(machine.state, MachineState::Created | MachineState::Stopped | MachineState::Failed);
         if is_resting && (is_due || (is_needed && !has_stepped_in)) {
-            self.actions.insert(Subject::Machine(machine.id), Action::Chore(Chore::Start(machine.id)));
+            self.actions
+                .insert(Subject::Machine(machine.id), Action::LocalTask(LocalTask::Start(machine.id)));
         }
     }
 }

@@ -8,10 +8,10 @@ use skein_model::machine::MachineJson;
 use skein_model::{AppId, NodeNumber};
 
 use super::action::{Action, Repair};
-use crate::fleet::Chore;
+use crate::fleet::LocalTask;
 use crate::history::{Entry, History, Sources, UnreadableRelease};
 use crate::inventory::{Inventory, KnownVolume};
-use crate::machine::{Role, Seen, is_deployed, is_privileged};
+use crate::machine::{ObservedMachine, Role, is_deployed, is_privileged};
 use crate::record::members;
 
 /// The Machines of an app on one node, while no release is under way.
@@ -24,14 +24,14 @@ pub(super) struct OwnMachines<'a> {
 }
 
 impl OwnMachines<'_> {
-    fn seen(&self) -> Vec<Seen> {
+    fn seen(&self) -> Vec<ObservedMachine> {
         Inventory::new(self.machines, KnownVolume::all(self.facts, self.app), Vec::new(), self.now_ms)
             .machines
     }
 
     pub(super) fn restart(&self, due: DueRestart) -> Result<Action, UnreadableRelease> {
         let history = History::of(self.facts, self.app)?;
-        let chore = |seen: Seen| {
+        let local_task = |seen: ObservedMachine| {
             let mut moves = history.0.iter().filter_map(|entry| entry.target.moved.as_ref()?.machine);
             let is_stopped_for_move = moves.any(|moved| {
                 moved.id == seen.actual.id
@@ -40,13 +40,13 @@ impl OwnMachines<'_> {
             });
             match seen.process.condition {
                 _ if seen.role.is_temporary() => None,
-                Condition::Running | Condition::Failing => Some(Chore::Restart(seen.actual.id)),
+                Condition::Running | Condition::Failing => Some(LocalTask::Restart(seen.actual.id)),
                 // Its process would continue with the old secrets.
-                Condition::Suspended => Some(Chore::Stop(seen.actual.id)),
-                Condition::Resting => is_stopped_for_move.then_some(Chore::Start(seen.actual.id)),
+                Condition::Suspended => Some(LocalTask::Stop(seen.actual.id)),
+                Condition::Resting => is_stopped_for_move.then_some(LocalTask::Start(seen.actual.id)),
             }
         };
-        Ok(Action::Restart(due, self.seen().into_iter().filter_map(chore).collect()))
+        Ok(Action::Restart(due, self.seen().into_iter().filter_map(local_task).collect()))
     }
 
     pub(super) fn follow_release(&self) -> Result<Option<Action>, UnreadableRelease> {
@@ -81,9 +81,9 @@ struct Records<'a> {
 }
 
 impl Records<'_> {
-    fn repair(&self, seen: &Seen) -> Option<Repair> {
+    fn repair(&self, seen: &ObservedMachine) -> Option<Repair> {
         let Self { latest, sources, .. } = self;
-        let Seen { actual, role, .. } = seen;
+        let ObservedMachine { actual, role, .. } = seen;
         // A release that has failed without a rollback leaves its Machines to be looked at.
         let is_evidence = self
             .history
@@ -111,7 +111,7 @@ impl Records<'_> {
         (is_behind && is_closed).then_some(Repair::Uncordon(wanted))
     }
 
-    fn is_surplus(&self, Seen { actual, role, .. }: &Seen) -> bool {
+    fn is_surplus(&self, ObservedMachine { actual, role, .. }: &ObservedMachine) -> bool {
         // A command without a version may be another client's.
         if role.is_temporary() {
             return actual.version > 0 || *role != Role::Command;
@@ -126,7 +126,7 @@ impl Records<'_> {
     }
 
     /// `None` if whatever the Machine is now is its user's will.
-    fn wanted(&self, Seen { actual, role, .. }: &Seen) -> Option<Assignment> {
+    fn wanted(&self, ObservedMachine { actual, role, .. }: &ObservedMachine) -> Option<Assignment> {
         let is_behind = self.latest.is_behind(actual.id);
         if let Some(recorded) = find(self.latest.outcome(), actual.id) {
             // An update can arrive after its release was undone.

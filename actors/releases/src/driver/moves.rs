@@ -11,13 +11,13 @@ use crate::fleet::{Fleet as _, FleetError, Host, Launch, Order};
 use crate::health::run_of;
 use crate::run::Run;
 
-pub(super) struct Mover<'a, H: Host> {
+pub(super) struct VolumeMover<'a, H: Host> {
     pub(super) host: &'a H,
     pub(super) run: &'a Run<H::Fleet>,
     pub(super) moved: &'a Move,
 }
 
-impl<H: Host> Mover<'_, H> {
+impl<H: Host> VolumeMover<'_, H> {
     pub(super) async fn copy(&self) -> Result<(), RolloutError> {
         let Self { run, moved: Move { from, to, machine, .. }, .. } = self;
         let copying = async {

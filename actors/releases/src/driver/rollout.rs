@@ -13,11 +13,11 @@ use skein_model::{MachineId, NodeName, VersionId};
 use ulid::Ulid;
 
 use super::journal::{Journal, insist};
-use super::moves::Mover;
+use super::moves::VolumeMover;
 use crate::error::RolloutError;
 use crate::fleet::{Fleet as _, Host};
 use crate::history::{Entry, History};
-use crate::record::{Survey, members};
+use crate::record::{AppReport, members};
 use crate::run::Run;
 
 struct Rollout<'a, H: Host> {
@@ -40,7 +40,7 @@ pub(super) async fn carry_out<H: Host>(host: &H, release: &Arc<Release>) -> Resu
     }
     let fleet = host.fleet(release.app, release.number);
     if target.before.is_none() {
-        recall_machines(&mut target, &release, &history, &Survey::of(&fleet).await?);
+        recall_machines(&mut target, &release, &history, &AppReport::of(&fleet).await?);
     }
     let (journal, writing) = Journal::new(host, &release);
     let sources = history.sources(release.by_operator).with(&target, release.by_operator);
@@ -54,7 +54,7 @@ pub(super) async fn carry_out<H: Host>(host: &H, release: &Arc<Release>) -> Resu
 }
 
 /// Fills in what a node of an earlier version has not recorded.
-fn recall_machines(target: &mut Target, release: &Release, history: &History, survey: &Survey) {
+fn recall_machines(target: &mut Target, release: &Release, history: &History, survey: &AppReport) {
     let old = || survey.inventory.members().filter(|seen| release.machines.contains_key(&seen.actual.id));
     let version = history.current().map_or(0, |current| current.target.version);
     target.before = Some(old().map(|seen| Assignment { version, ..seen.actual.clone() }).collect());
@@ -71,8 +71,8 @@ impl<H: Host> Rollout<'_, H> {
         facts.rollout(self.release.app).map(|rollout| rollout.phase)
     }
 
-    fn mover(&self) -> Option<Mover<'_, H>> {
-        self.run.target.moved.as_ref().map(|moved| Mover { host: self.host, run: &self.run, moved })
+    fn mover(&self) -> Option<VolumeMover<'_, H>> {
+        self.run.target.moved.as_ref().map(|moved| VolumeMover { host: self.host, run: &self.run, moved })
     }
 
     fn is_continued(&self) -> bool {
@@ -258,7 +258,7 @@ impl<H: Host> Rollout<'_, H> {
         mut status: ReleaseStatus,
         error: Option<String>,
     ) -> Result<(), RolloutError> {
-        let Survey { listed, inventory, .. } = run.survey().await?;
+        let AppReport { listed, inventory, .. } = run.survey().await?;
         let facts = self.host.current_facts();
         let target = &run.target;
         let outcome = if status == ReleaseStatus::Complete { target.wanted() } else { target.before() };

@@ -8,20 +8,20 @@ use skein_model::MachineId;
 
 use super::step::{Stage, Step};
 use crate::inventory::Inventory;
-use crate::machine::{Role, Seen};
+use crate::machine::{ObservedMachine, Role};
 
 /// The processes from before the release.
-type Before = BTreeMap<MachineId, Process>;
+type EarlierProcesses = BTreeMap<MachineId, Process>;
 
-fn condition_before(before: &Before, seen: &Seen) -> Condition {
+fn condition_before(before: &EarlierProcesses, seen: &ObservedMachine) -> Condition {
     before.get(&seen.actual.id).unwrap_or(&seen.process).condition
 }
 
 /// `deputy` returns the step that provides a surge Machine for a Machine, if it can have one.
 pub(super) fn forward(
-    before: &Before,
+    before: &EarlierProcesses,
     inventory: &Inventory,
-    deputy: impl Fn(&Seen) -> Option<Step>,
+    deputy: impl Fn(&ObservedMachine) -> Option<Step>,
 ) -> Vec<Stage> {
     let mut machines: Vec<_> = inventory.machines.iter().filter(|seen| !seen.role.is_temporary()).collect();
     machines.sort_by_key(|seen| (!seen.is_reachable, seen.role != Role::Member, seen.serves()));
@@ -54,9 +54,10 @@ pub(super) fn forward(
 }
 
 /// Restarts the Machines that have started since the release began, the broken ones first.
-pub(super) fn backward(before: &Before, inventory: &Inventory) -> Vec<Stage> {
-    let has_started =
-        |seen: &&Seen| before.get(&seen.actual.id).is_none_or(|before| before.run != seen.process.run);
+pub(super) fn backward(before: &EarlierProcesses, inventory: &Inventory) -> Vec<Stage> {
+    let has_started = |seen: &&ObservedMachine| {
+        before.get(&seen.actual.id).is_none_or(|before| before.run != seen.process.run)
+    };
     let mut machines: Vec<_> =
         inventory.machines.iter().filter(|seen| !seen.role.is_temporary()).filter(has_started).collect();
     machines.sort_by_key(|seen| seen.process.condition != Condition::Failing);

@@ -30,7 +30,7 @@ struct Job<'a> {
 
 /// How much of a command's output is reported.
 #[derive(Default)]
-struct Shown {
+struct ReportedOutput {
     last_number: u64,
     count: usize,
 }
@@ -96,7 +96,7 @@ impl<F: Fleet> Run<F> {
         let machine = self.unless_away(node, creation).await.map_err(|error| failed(error.to_string()))?;
         let id = machine.id;
         let node = machine.node.as_ref().unwrap_or(node);
-        let mut shown = Shown::default();
+        let mut shown = ReportedOutput::default();
         let running = self.showing_pull(id, node, self.until_exit(id, node, &mut shown));
         let result = match timeout(limit, self.unless_away(node, running)).await {
             Ok(Ok(failure)) => failure.map_or(Ok(()), |reason| Err(failed(reason))),
@@ -121,7 +121,7 @@ impl<F: Fleet> Run<F> {
         &self,
         id: MachineId,
         node: &NodeName,
-        shown: &mut Shown,
+        shown: &mut ReportedOutput,
     ) -> Result<Option<String>, RolloutError> {
         loop {
             let machine = self.machine(id, node).await?;
@@ -141,7 +141,7 @@ impl<F: Fleet> Run<F> {
             {
                 for (number, line) in lines.into_iter().take(FIRST_LINES - shown.count) {
                     self.note(format!("  {line}"));
-                    *shown = Shown { last_number: number, count: shown.count + 1 };
+                    *shown = ReportedOutput { last_number: number, count: shown.count + 1 };
                 }
                 if shown.count == FIRST_LINES {
                     self.note(format!(

@@ -15,8 +15,8 @@ use crate::error::RolloutError;
 use crate::fleet::{Fleet, FleetError, Order, Reply};
 use crate::health::DEFAULT_WAIT;
 use crate::history::Sources;
-use crate::machine::Seen;
-use crate::record::Survey;
+use crate::machine::ObservedMachine;
+use crate::record::AppReport;
 
 /// How long a call is repeated while a live node can't answer it.
 const RETRY_TIME: Duration = Duration::from_secs(30);
@@ -48,7 +48,7 @@ pub(crate) struct Memory {
     /// The groups of which a Machine has passed the smoke check.
     pub(super) proven: BTreeSet<ProcessGroup>,
     /// The Machines that were found healthy, as they were then.
-    pub(super) healthy: BTreeMap<MachineId, Seen>,
+    pub(super) healthy: BTreeMap<MachineId, ObservedMachine>,
     /// The Machines that were started and judged.
     pub(super) done: BTreeSet<MachineId>,
     /// The Machines that were stopped before they were judged.
@@ -106,8 +106,8 @@ impl<F: Fleet> Run<F> {
         self.memory(|memory| memory.away.clone())
     }
 
-    pub(crate) async fn survey(&self) -> Result<Survey, FleetError> {
-        retry(|| Survey::of(&self.fleet)).await
+    pub(crate) async fn survey(&self) -> Result<AppReport, FleetError> {
+        retry(|| AppReport::of(&self.fleet)).await
     }
 
     pub(crate) async fn machine(&self, id: MachineId, node: &NodeName) -> Result<MachineJson, FleetError> {

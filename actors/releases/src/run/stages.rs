@@ -11,7 +11,7 @@ use super::context::Run;
 use crate::error::RolloutError;
 use crate::fleet::Fleet;
 use crate::inventory::Inventory;
-use crate::machine::{Role, Seen};
+use crate::machine::{ObservedMachine, Role};
 use crate::plan::{Plan, Planner, Step};
 use crate::target::by_counts;
 
@@ -161,7 +161,7 @@ impl<F: Fleet> Run<F> {
     /// Whether another Machine of the group serves during a step. Otherwise a longer drain is a longer outage.
     fn is_covered(&self, pass: &Pass, step: &Step, stage: &[Step]) -> bool {
         let Some(own) = step.machine().and_then(|id| pass.inventory.machine(id)) else { return false };
-        let covers = |other: &Seen| {
+        let covers = |other: &ObservedMachine| {
             other.actual.group == own.actual.group
                 && stage.iter().all(|step| step.machine() != Some(other.actual.id))
         };
@@ -225,7 +225,7 @@ impl<F: Fleet> Run<F> {
     /// Skips a Machine whose node was unreachable when the plan was made. The loss of another node calls for a new plan.
     async fn unless_skipped(
         &self,
-        seen: &Seen,
+        seen: &ObservedMachine,
         work: impl Future<Output = Result<(), RolloutError>>,
     ) -> Result<(), RolloutError> {
         match self.unless_away(&seen.actual.node, work).await {
@@ -238,7 +238,7 @@ impl<F: Fleet> Run<F> {
         Ok(())
     }
 
-    async fn update_or_defer(&self, seen: &Seen, wanted: Assignment) -> Result<(), RolloutError> {
+    async fn update_or_defer(&self, seen: &ObservedMachine, wanted: Assignment) -> Result<(), RolloutError> {
         match self.update(wanted, true, None).await {
             Ok(true) => {
                 return self.unless_skipped(seen, self.verify(seen.actual.id, &seen.actual.node)).await;

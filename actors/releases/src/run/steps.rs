@@ -14,8 +14,8 @@ use crate::fleet::{Fleet, FleetError, Launch, Order};
 use crate::health::condition;
 use crate::history::History;
 use crate::inventory::emptiest;
-use crate::machine::{self, Role, Seen};
-use crate::target::Lineup;
+use crate::machine::{self, ObservedMachine, Role};
+use crate::target::PlannedMachines;
 
 /// The time for requests in flight, unless `drain_timeout` is set.
 const DEFAULT_DRAIN: Duration = Duration::from_secs(30);
@@ -105,9 +105,10 @@ impl<F: Fleet> Run<F> {
             _equipping = self.equipping.lock().await;
             let inventory = self.survey().await?.inventory;
             let history = History::default();
-            let mut lineup = Lineup::new(vec![wanted], &inventory, &history, self.fleet.random());
-            lineup.equip(&self.sources);
-            wanted = lineup.machines.remove(0);
+            let mut planned_machines =
+                PlannedMachines::new(vec![wanted], &inventory, &history, self.fleet.random());
+            planned_machines.equip(&self.sources);
+            wanted = planned_machines.machines.remove(0);
         }
         let Assignment { id, node, region, .. } = &wanted;
         let launch = Launch { starts, drain, ..self.launch(&wanted, Role::Member).await? };
@@ -126,7 +127,11 @@ impl<F: Fleet> Run<F> {
         Ok(is_done)
     }
 
-    pub(super) async fn restart(&self, seen: &Seen, drain: Option<Duration>) -> Result<(), RolloutError> {
+    pub(super) async fn restart(
+        &self,
+        seen: &ObservedMachine,
+        drain: Option<Duration>,
+    ) -> Result<(), RolloutError> {
         let Assignment { id, node, region, group, .. } = &seen.actual;
         let before = self.machine(*id, node).await?;
         // The end of a job, a user or autostop may have come first. Then the next start has the secrets.

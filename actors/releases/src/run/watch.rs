@@ -11,7 +11,7 @@ use super::context::{LAST_LINES, Run, retry};
 use crate::error::RolloutError;
 use crate::fleet::{Fleet, Order};
 use crate::health::{self, Demands, Unhealthy, Verdict, Watch};
-use crate::machine::{Role, Seen};
+use crate::machine::{ObservedMachine, Role};
 
 /// The smoke check of the first Machine of a group.
 const SMOKE_TIME: Duration = Duration::from_secs(3);
@@ -52,7 +52,7 @@ impl<F: Fleet> Run<F> {
         match self.showing_pull(id, node, self.watch(id, node, demands)).await {
             Ok((_, Verdict::Stopped)) => _ = self.memory(|memory| memory.untried.insert(id)),
             Ok((machine, _)) => {
-                let seen = Seen::of(&machine, self.fleet.now_ms());
+                let seen = ObservedMachine::of(&machine, self.fleet.now_ms());
                 if let Some(seen) = &seen
                     && is_first
                     && is_managed
@@ -151,7 +151,7 @@ impl<F: Fleet> Run<F> {
             return Ok(());
         }
         for machine in retry(|| self.fleet.machines()).await? {
-            let Some(Seen { actual, process, .. }) = healthy.get(&machine.id) else { continue };
+            let Some(ObservedMachine { actual, process, .. }) = healthy.get(&machine.id) else { continue };
             if let Some(crash) =
                 health::exits(&machine).into_iter().find(|exit| exit.code != 0 && exit.at_ms > process.run)
             {

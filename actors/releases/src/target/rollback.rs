@@ -2,11 +2,11 @@
 
 use skein_api_types::releases::Assignment;
 
-use super::lineup::Lineup;
+use super::planned_machines::PlannedMachines;
 use crate::error::TargetError;
 use crate::history::Sources;
 
-impl Lineup<'_> {
+impl PlannedMachines<'_> {
     /// Returns a warning for each Machine that can't return.
     pub(super) fn restore(
         &mut self,
@@ -51,7 +51,7 @@ impl Lineup<'_> {
         missing.into_iter().map(warning).collect()
     }
 
-    /// Empties the lineup. Returns for each earlier Machine the present one that stands in its place.
+    /// Empties the list. Returns for each earlier Machine the present one that stands in its place.
     fn take_heirs(&mut self, earlier: &[Assignment]) -> Vec<Option<Assignment>> {
         let mut present = std::mem::take(&mut self.machines);
         let mut heirs = vec![None; earlier.len()];

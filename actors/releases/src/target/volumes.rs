@@ -7,7 +7,7 @@ use serde::Serialize;
 use skein_api_types::releases::{Assignment, Move, MovedMachine, Target, find};
 use skein_model::{MachineId, NodeName, ProcessGroup, VolumeId};
 
-use super::lineup::Lineup;
+use super::planned_machines::PlannedMachines;
 use crate::error::TargetError;
 use crate::inventory::Inventory;
 
@@ -96,7 +96,7 @@ impl fmt::Display for VolumeChange {
     }
 }
 
-impl Lineup<'_> {
+impl PlannedMachines<'_> {
     /// Makes a Machine for free volumes, in a group that mounts just these. `preferred` decides between such groups.
     pub(super) fn place_with(
         &mut self,

@@ -72,7 +72,7 @@ impl Tables {
                 leader: leader == Some(*number),
                 trouble: node.trouble.clone(),
                 disk: node.disk,
-                clients: edges.standing(*number).unwrap_or_default().to_string(),
+                clients: edges.availability(*number).unwrap_or_default().to_string(),
             };
             nodes.insert(*number, row);
             for machine in node.machines.values().filter(|machine| !registry.is_destroyed(machine.record.id))

@@ -8,14 +8,14 @@ use crate::schedule::{Micros, SECOND};
 
 /// The times of an edge's requests for an app, and of their retries.
 #[derive(Debug, Default)]
-struct Spent {
+struct RetryHistory {
     requests: Vec<Micros>,
     retries: Vec<Micros>,
 }
 
 /// The requests and retries of all edges, by app.
 #[derive(Debug, Default)]
-pub struct Budgets(BTreeMap<(NodeNumber, AppId), Spent>);
+pub struct Budgets(BTreeMap<(NodeNumber, AppId), RetryHistory>);
 
 /// Counts the times inside the window of the budget: the current second and the nine before it.
 fn within(times: &[Micros], now: Micros) -> u32 {

@@ -9,7 +9,7 @@ use skein_api_types::releases::GroupMount;
 use skein_model::facts::{Command, Deferred, Facts, Volume, Work};
 use skein_model::machine::{MachineJson, MachineState};
 use skein_model::{AppId, MachineId, NodeName, NodeNumber, Random as _, VersionId, VolumeId};
-use skein_releases::fleet::{Chore, Fleet, FleetError, Host, Launch, Order, Outlook};
+use skein_releases::fleet::{Fleet, FleetError, Host, Launch, LocalStatus, LocalTask, Order};
 use skein_releases::inventory::{KnownNode, KnownVolume};
 use skein_releases::remembered_machines;
 use tokio::sync::watch;
@@ -296,10 +296,10 @@ impl Host for SimHost {
         self.world.get().nodes[self.index].facts.subscribe()
     }
 
-    fn outlook(&self) -> Outlook {
+    fn local_status(&self) -> LocalStatus {
         let world = self.world.get();
         let is_leader = world.nodes.iter().position(|node| node.away_ms.is_none()) == Some(self.index);
-        Outlook { now_ms: world.now_ms(), is_leader, trusts_registry: true, ..Outlook::default() }
+        LocalStatus { now_ms: world.now_ms(), is_leader, trusts_registry: true, ..LocalStatus::default() }
     }
 
     fn is_alive(&self, number: NodeNumber) -> bool {
@@ -369,17 +369,17 @@ impl Host for SimHost {
         fleet.call(node, copy).await
     }
 
-    async fn perform(&self, chore: Chore) -> Result<(), FleetError> {
+    async fn perform(&self, local_task: LocalTask) -> Result<(), FleetError> {
         let world = &mut *self.world.get();
-        match chore {
-            Chore::Deferred(deferred) if own(world, self.index, deferred.machine).is_err() => Ok(()),
-            Chore::Deferred(deferred) => obey(world, self.index, deferred.machine, Order::Destroy),
-            Chore::DestroyOrphan(id) => obey(world, self.index, id, Order::Destroy),
-            Chore::Start(id) => obey(world, self.index, id, Order::Start),
-            Chore::Restart(id) => obey(world, self.index, id, Order::Restart { drain: None }),
-            Chore::Stop(id) => obey(world, self.index, id, Order::Stop { drain: None }),
+        match local_task {
+            LocalTask::Deferred(deferred) if own(world, self.index, deferred.machine).is_err() => Ok(()),
+            LocalTask::Deferred(deferred) => obey(world, self.index, deferred.machine, Order::Destroy),
+            LocalTask::DestroyOrphan(id) => obey(world, self.index, id, Order::Destroy),
+            LocalTask::Start(id) => obey(world, self.index, id, Order::Start),
+            LocalTask::Restart(id) => obey(world, self.index, id, Order::Restart { drain: None }),
+            LocalTask::Stop(id) => obey(world, self.index, id, Order::Stop { drain: None }),
             // The model has no files.
-            Chore::RemoveFiles(_) | Chore::Sweep => Ok(()),
+            LocalTask::RemoveFiles(_) | LocalTask::Sweep => Ok(()),
         }
     }
 }

@@ -1,11 +1,11 @@
 //! The message and the remedy that a user sees for a missing certificate.
 
 use super::ExpectedRecords;
-use super::reason::{Reason, Trouble};
+use super::reason::{CertificateProblem, Reason};
 use crate::facts::AddressKind;
 use crate::id::quote_wildcard;
 
-impl Trouble {
+impl CertificateProblem {
     /// A description of the problem in one line.
     pub fn message(&self, expected: &ExpectedRecords) -> String {
         let host = &expected.bare;

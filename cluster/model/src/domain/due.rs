@@ -1,6 +1,6 @@
 //! Decides what each host name needs next, and when: a check of ownership, a new certificate, or a renewal.
 
-use super::{Configured, Proof, Reason, Trouble};
+use super::{CertificateProblem, Configured, Proof, Reason};
 use crate::facts::{Certificate, Facts, HostnameEntry, Issuance, Source, WILDCARD_OWNER};
 use crate::id::HostName;
 
@@ -22,7 +22,7 @@ const MIN_VALIDATION_INTERVAL: u64 = 12 * MINUTE;
 
 /// The next action for a host name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Need {
+pub enum CertificateAction {
     /// Check in DNS whether the name belongs to its app.
     Proof,
     Order,
@@ -32,7 +32,7 @@ pub enum Need {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DueHost {
     pub host: HostName,
-    pub need: Need,
+    pub need: CertificateAction,
     /// When the action is due, in milliseconds since 1970; 0 means now.
     pub at_ms: u64,
 }
@@ -79,7 +79,7 @@ fn next_action(
         } else if facts.is_own_name(hostname.app, name) {
             earliest_ms = earliest_ms.max(facts.wildcard_suffices_until_ms());
         }
-        return action(Need::Order, renewal_ms.max(earliest_ms));
+        return action(CertificateAction::Order, renewal_ms.max(earliest_ms));
     }
     let custom = facts.certificate(name, Source::Custom).is_some();
     let proven = match facts.proof(name) {
@@ -90,7 +90,7 @@ fn next_action(
     // The user has to be told that no certificate authority is configured, so the name is checked at least
     // once.
     let is_reported = !hostname.acme || issuance.is_some();
-    if proven && is_reported { None } else { action(Need::Proof, next_ms) }
+    if proven && is_reported { None } else { action(CertificateAction::Proof, next_ms) }
 }
 
 /// Whether an app's own name waits for an attempt to order the first wildcard: none has failed yet, or the delegation
@@ -160,7 +160,7 @@ fn backoff_ms((first, longest): (u64, u64), failures: u32, random: u64) -> u64 {
 pub fn after_failure(
     last: Option<&Issuance>,
     host: &HostName,
-    trouble: Trouble,
+    trouble: CertificateProblem,
     configured: Configured,
     limited_ms: Option<u64>,
     (now_ms, random): (u64, u64),
@@ -196,7 +196,7 @@ pub fn after_failure(
 pub fn after_check(
     last: Option<&Issuance>,
     host: &HostName,
-    found: Option<Trouble>,
+    found: Option<CertificateProblem>,
     configured: Configured,
     now_ms: u64,
 ) -> Issuance {

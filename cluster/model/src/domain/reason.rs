@@ -54,13 +54,13 @@ pub enum Reason {
 
 /// Why there is no certificate, with details.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Trouble {
+pub struct CertificateProblem {
     pub reason: Reason,
     /// What was found, or the CA's error text. May be empty; at most 400 characters.
     pub detail: String,
 }
 
-impl Trouble {
+impl CertificateProblem {
     /// Removes control characters from the detail, and truncates it if it is too long.
     pub fn new(reason: Reason, detail: &str) -> Self {
         let detail = detail.chars().filter(|c| !c.is_control()).take(MAX_DETAIL).collect();

@@ -4,7 +4,7 @@ use proptest::prelude::*;
 use ulid::Ulid;
 
 use super::*;
-use crate::domain::due::{self, DueHost, Need, due, renewal_ms, wait_ms};
+use crate::domain::due::{self, CertificateAction, DueHost, due, renewal_ms, wait_ms};
 use crate::facts::{Certificate, Fact, Issuance, Ownership, Source};
 use crate::id::{AppId, HostName};
 
@@ -161,7 +161,8 @@ fn failure_is_described_by_a_code_a_message_and_a_remedy() {
         ("tls", "tls_failed", TARGET),
         ("serverInternal", "authority_failed", "retried"),
     ] {
-        let trouble = Trouble::of_problem(&format!("urn:ietf:params:acme:error:{problem}"), "its words");
+        let trouble =
+            CertificateProblem::of_problem(&format!("urn:ietf:params:acme:error:{problem}"), "its words");
         assert_eq!(trouble.reason.code(), code);
         assert!(
             trouble.message(&expected_records()).ends_with(": its words"),
@@ -178,7 +179,7 @@ fn failure_is_described_by_a_code_a_message_and_a_remedy() {
 
 #[test]
 fn error_text_of_an_authority_is_one_bounded_line() {
-    let trouble = Trouble::of_problem("about:blank", &"a\nb\u{1b}".repeat(999));
+    let trouble = CertificateProblem::of_problem("about:blank", &"a\nb\u{1b}".repeat(999));
     assert_eq!(trouble.reason, Reason::AuthorityFailed);
     assert!(trouble.detail.chars().count() == 400 && !trouble.detail.contains(char::is_control));
 }
@@ -211,7 +212,7 @@ fn hostname(name: &str, acme: bool) -> Fact {
 fn actions_for_host_names_are_due_in_order() {
     let failed = |name: &str, reason, next_ms| {
         let host = host(name);
-        let trouble = Trouble::new(reason, "");
+        let trouble = CertificateProblem::new(reason, "");
         let last = due::after_failure(None, &host, trouble, Configured::default(), None, (0, 0));
         Fact::Issuance(Issuance { next_ms, ..last })
     };
@@ -236,28 +237,31 @@ fn actions_for_host_names_are_due_in_order() {
     let renewed = renewal_ms(&certificate("held.example.org", Source::Acme));
     assert!((54 * DAY..=60 * DAY).contains(&renewed), "{renewed}");
     let expected = [
-        due_host("fresh.example.org", Need::Order, 0),
-        due_host("half.example.org", Need::Proof, 0),
-        due_host("no-authority.example.org", Need::Order, 0),
-        due_host("own.example.org", Need::Proof, 0),
-        due_host("failed.example.org", Need::Order, 77),
-        due_host("held.example.org", Need::Order, renewed),
+        due_host("fresh.example.org", CertificateAction::Order, 0),
+        due_host("half.example.org", CertificateAction::Proof, 0),
+        due_host("no-authority.example.org", CertificateAction::Order, 0),
+        due_host("own.example.org", CertificateAction::Proof, 0),
+        due_host("failed.example.org", CertificateAction::Order, 77),
+        due_host("held.example.org", CertificateAction::Order, renewed),
     ];
     assert_eq!(due(&facts, true, &|_| None), expected);
     let without_authority = due(&facts, false, &|_| None);
-    assert!(without_authority.iter().all(|due| due.need == Need::Proof), "{without_authority:?}");
+    assert!(
+        without_authority.iter().all(|due| due.need == CertificateAction::Proof),
+        "{without_authority:?}"
+    );
     assert_eq!(without_authority.len(), 6);
 
     let last_due = |suggested: u64| due(&facts, true, &|_| Some(suggested)).last().unwrap().clone();
     assert_eq!(
         last_due(DAY),
-        due_host("held.example.org", Need::Order, DAY),
+        due_host("held.example.org", CertificateAction::Order, DAY),
         "the CA suggests an earlier renewal"
     );
     assert_eq!(last_due(renewed + DAY).at_ms, renewed + DAY, "it suggests a later one");
     assert_eq!(
         last_due(1_000 * DAY),
-        due_host("held.example.org", Need::Order, renewed),
+        due_host("held.example.org", CertificateAction::Order, renewed),
         "it suggests one after the end"
     );
 }
@@ -271,7 +275,7 @@ fn certificates_ordered_together_are_renewed_at_different_times() {
 
 #[test]
 fn rate_limit_of_an_authority_is_respected() {
-    let trouble = Trouble::new(Reason::RateLimited, "");
+    let trouble = CertificateProblem::new(Reason::RateLimited, "");
     let host = host("a.example.org");
     let first =
         due::after_failure(None, &host, trouble.clone(), Configured::default(), Some(9 * DAY), (DAY, 3));
@@ -288,8 +292,9 @@ fn check_by_a_user_advances_the_next_attempt_within_rate_limits() {
     let host = host("a.example.org");
     let now = 100 * DAY;
     let none = Configured::default();
-    let failed =
-        |reason, limited| due::after_failure(None, &host, Trouble::new(reason, ""), none, limited, (now, 0));
+    let failed = |reason, limited| {
+        due::after_failure(None, &host, CertificateProblem::new(reason, ""), none, limited, (now, 0))
+    };
     let checked = |last: &Issuance, found| due::after_check(Some(last), &host, found, none, now + 1_000);
     let dns_failure = failed(Reason::NoRecords, None);
     assert_eq!(checked(&dns_failure, None).next_ms, now + 1_000);
@@ -308,7 +313,7 @@ fn check_by_a_user_advances_the_next_attempt_within_rate_limits() {
     );
     let limited = failed(Reason::RateLimited, Some(now + DAY));
     assert_eq!(checked(&limited, None).next_ms, now + DAY);
-    let found = Some(Trouble::new(Reason::NotOwned, "192.0.2.1"));
+    let found = Some(CertificateProblem::new(Reason::NotOwned, "192.0.2.1"));
     assert_eq!(checked(&validation_failure, found.clone()).trouble, found);
     assert_eq!(due::after_check(None, &host, None, none, now).next_ms, 0);
 }

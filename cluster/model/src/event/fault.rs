@@ -11,7 +11,7 @@ const AFTEREFFECT_US: u64 = 2_000_000;
 /// The body of `PUT /skein/v1/faults/events`.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct FaultNews {
+pub struct FaultUpdate {
     /// The active and the latest faults. A fault is listed before it is injected.
     pub faults: Vec<KnownFault>,
     /// The latest events of the testbed, for the dashboard.

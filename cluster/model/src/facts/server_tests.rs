@@ -4,7 +4,7 @@ use ulid::Ulid;
 
 use super::*;
 use crate::domain::due::{after_failure, due};
-use crate::domain::{Configured, ExpectedRecords, Reason, Trouble};
+use crate::domain::{CertificateProblem, Configured, ExpectedRecords, Reason};
 use crate::id::{AppId, HostName, NetworkName, OrgId};
 use crate::service::{HandlerChain, PublicPort};
 use crate::testing;
@@ -76,7 +76,7 @@ impl Servers {
         let issuance = after_failure(
             last,
             &host(name),
-            Trouble::new(reason, ""),
+            CertificateProblem::new(reason, ""),
             Configured::default(),
             None,
             (self.now_ms, 0),
@@ -253,7 +253,7 @@ fn cluster_without_a_name_server_advises_no_delegation_and_no_address_that_it_la
     let hostname = HostnameEntry { name: host("*.example.org"), app: WEB, acme: true, created_ms: 0 };
     let expected = ExpectedRecords::of(&servers.facts, &hostname).unwrap();
     for reason in [Reason::NoRecords, Reason::NotOwned, Reason::NotDelegated, Reason::WrongAnswer] {
-        let remedy = Trouble::new(reason, "").remedy(&expected);
+        let remedy = CertificateProblem::new(reason, "").remedy(&expected);
         assert!(
             ["_acme-challenge", "AAAA", "203.0.113"].iter().all(|word| !remedy.contains(word)),
             "{remedy}"

@@ -7,7 +7,7 @@ use skein_model::code::ErrorCode;
 use super::preferred::PREFERRED_START;
 use super::resources::{EdgeResources, Event, QueuePlace, RoutingInputs, Start};
 use super::state::{AwaitedStart, Queued, RelayState};
-use super::step::{Wait, Woken};
+use super::step::{Wait, WaitEnd};
 use super::{Cause, Choice, Routing, RoutingError};
 use crate::autostop::wake;
 use crate::autostop::wake::{StartDecision, WaitHistory};
@@ -82,13 +82,13 @@ impl<S: EdgeResources> Routing<S> {
     }
 
     /// A wait has ended.
-    pub fn on_wake(&mut self, woken: Woken, inputs: &RoutingInputs<'_, S>) {
+    pub fn on_wake(&mut self, woken: WaitEnd, inputs: &RoutingInputs<'_, S>) {
         let Some(queued) = &mut self.waiting.queued else { return };
         queued.turn_began = inputs.now;
         let waited = inputs.now.saturating_duration_since(queued.turn_wait_began);
         let start = self.waiting.start.as_ref().map(|start| Awaited::new(start.target, start.is_only_option));
-        self.log(inputs.now).queued(waited, woken == Woken::Turn, start);
-        if woken == Woken::Turn || self.drop_preferred_machine(inputs) {
+        self.log(inputs.now).queued(waited, woken == WaitEnd::Turn, start);
+        if woken == WaitEnd::Turn || self.drop_preferred_machine(inputs) {
             return;
         }
         let (cause, code, why) = match &self.waiting.start {

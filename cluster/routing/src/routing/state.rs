@@ -37,7 +37,7 @@ pub struct Routing<S: EdgeResources> {
     pub(super) history: History,
     pub(super) replay: ReplayState,
     pub(super) route: Route,
-    pub(super) tries: Tries,
+    pub(super) tries: AttemptResults,
     pub(super) refusals: Refusals,
     pub(super) waiting: Waiting<S::Place, S::Start>,
     /// The deadline for admission by a worker. Each replay and each return from one moves it.
@@ -96,7 +96,7 @@ pub(super) struct Route {
 
 /// The results of the attempts on the current route. Each replay resets them.
 #[derive(Debug, Default)]
-pub(super) struct Tries {
+pub(super) struct AttemptResults {
     pub(super) has_tried: bool,
     /// Number of failed attempts, without refusals before admission.
     pub(super) failures: u32,

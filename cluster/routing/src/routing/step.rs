@@ -101,7 +101,7 @@ pub enum Wait {
 
 /// How a wait ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Woken {
+pub enum WaitEnd {
     /// It is the request's turn, or there is a new cluster view for which it waited.
     Turn,
     TimedOut,

@@ -184,7 +184,7 @@ impl Test {
         routing.on_body(client, |_| None, &inputs(edge, snapshot, regions, *now));
     }
 
-    fn wake(&mut self, woken: Woken) {
+    fn wake(&mut self, woken: WaitEnd) {
         let Self { edge, snapshot, regions, now, routing, .. } = self;
         routing.on_wake(woken, &inputs(edge, snapshot, regions, *now));
     }
@@ -235,7 +235,7 @@ fn full_machines_are_tried_again_after_a_wait() {
         tried.sort_unstable();
         assert_eq!(tried, [1, 2, 3]);
         assert!(matches!(test.next(), Step::Wait(Wait::Turn { or_snapshot_change: false, .. })));
-        test.wake(Woken::Turn);
+        test.wake(WaitEnd::Turn);
     }
     assert!(test.attempt_and_fail(FULL).is_ok());
 }
@@ -247,7 +247,7 @@ fn request_that_times_out_in_the_queue_gets_pr04() {
     let Step::Wait(Wait::Turn { until, .. }) = test.next() else { panic!("the request does not wait") };
     assert_eq!(until, test.now + TIMEOUTS.queue);
     test.now = until;
-    test.wake(Woken::TimedOut);
+    test.wake(WaitEnd::TimedOut);
     let Step::Fail(error) = test.next() else { panic!("the request did not fail") };
     assert_eq!((error.cause, error.code), (Cause::QueueTimeout, ErrorCode::PR04));
     assert_eq!(test.routing.time_in_queues(), Some(TIMEOUTS.queue));

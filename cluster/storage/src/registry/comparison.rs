@@ -1,4 +1,4 @@
-//! Compares this node's cluster store with those of the other nodes, and keeps its [`Standing`].
+//! Compares this node's cluster store with those of the other nodes, and keeps its [`Freshness`].
 //!
 //! After a start the node asks all others how far their logs reach, before it takes part in an election. From then on
 //! it asks the leader regularly for its last entry and the digest of its facts.
@@ -17,11 +17,11 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
+use super::freshness::{Divergence, Freshness, Outdated, OwnRegistry, Report, contradict, lender};
 use super::link::{CallError, Link, Links};
 use super::log::Log;
 use super::message::{Request, Response};
 use super::snapshots;
-use super::standing::{Divergence, Outdated, OwnRegistry, Report, Standing, contradict, lender};
 use super::state_machine::AppliedLog;
 use super::types::{Id, Raft, Types};
 use super::view::RaftView;
@@ -45,7 +45,7 @@ pub(super) struct Comparison {
     pub(super) raft: Raft,
     pub(super) log: Log,
     pub(super) links: Links,
-    pub(super) standing: watch::Sender<Standing>,
+    pub(super) freshness: watch::Sender<Freshness>,
     /// How long the facts are trusted after they were confirmed.
     pub(super) bound: Duration,
 }
@@ -73,12 +73,12 @@ impl Comparison {
             is_alone: applied.state.nodes().nth(1).is_none(),
             is_only_voter: view.is_only_voter(),
         };
-        self.standing.borrow().outdated(&own, self.bound, clock::now())
+        self.freshness.borrow().outdated(&own, self.bound, clock::now())
     }
 
     pub(super) fn current_ago(&self) -> Option<Duration> {
         self.confirm_as_leader(&self.view(), &self.applied());
-        self.standing.borrow().current_at.map(|at| clock::now().saturating_duration_since(at))
+        self.freshness.borrow().current_at.map(|at| clock::now().saturating_duration_since(at))
     }
 
     /// Records when a quorum last followed this node, if it leads. Returns whether it does.
@@ -93,9 +93,9 @@ impl Comparison {
 
     fn record_current(&self, at: Instant) {
         // Watchers wait only for the first confirmation.
-        self.standing.send_if_modified(|standing| {
-            let is_first = !standing.was_current_since_start();
-            standing.record_current(at);
+        self.freshness.send_if_modified(|freshness| {
+            let is_first = !freshness.was_current_since_start();
+            freshness.record_current(at);
             is_first
         });
     }
@@ -104,9 +104,9 @@ impl Comparison {
     pub(super) fn report(&self, caller: Id) -> Report {
         let view = self.view();
         let leads = self.confirm_as_leader(&view, &self.applied());
-        self.standing.send_if_modified(|standing| standing.callers.insert(caller));
-        let standing = self.standing.borrow().clone();
-        let current_at = standing.current_at.filter(|_| standing.diverged.is_none());
+        self.freshness.send_if_modified(|freshness| freshness.callers.insert(caller));
+        let freshness = self.freshness.borrow().clone();
+        let current_at = freshness.current_at.filter(|_| freshness.diverged.is_none());
         // Read after the time of the confirmation, so that the facts are at least that new.
         let applied = self.applied();
         Report {
@@ -147,8 +147,8 @@ impl Comparison {
 
     fn record_divergence(&self, leader: Id, index: u64) -> Outdated {
         let leader = self.applied().state.node(NodeNumber(leader)).map(|node| node.name.clone());
-        let divergence = self.standing.borrow().diverged.clone().unwrap_or(Divergence { leader, index });
-        self.standing.send_if_modified(|standing| standing.diverged.replace(divergence.clone()).is_none());
+        let divergence = self.freshness.borrow().diverged.clone().unwrap_or(Divergence { leader, index });
+        self.freshness.send_if_modified(|freshness| freshness.diverged.replace(divergence.clone()).is_none());
         Outdated::Diverged(divergence)
     }
 
@@ -172,10 +172,10 @@ impl Comparison {
     }
 
     async fn survey_until_current(&self) {
-        let mut standing = self.standing.subscribe();
+        let mut freshness = self.freshness.subscribe();
         tokio::select! {
             // The sender lives as long as `self`.
-            _ = standing.wait_for(Standing::was_current_since_start) => {}
+            _ = freshness.wait_for(Freshness::was_current_since_start) => {}
             never = self.keep_surveying() => match never {},
         }
     }
@@ -186,11 +186,11 @@ impl Comparison {
             let own = self.log.mark.end();
             let mut others: BTreeSet<Id> = view.voters.union(&view.learners).copied().collect();
             if own.is_restored() {
-                others.extend(&self.standing.borrow().callers);
+                others.extend(&self.freshness.borrow().callers);
             }
             others.retain(|node| *node != view.me && (view.voters.contains(&view.me) || own.is_restored()));
             let reports = self.survey(others).await;
-            self.standing.send_modify(|standing| standing.record_survey(&reports));
+            self.freshness.send_modify(|freshness| freshness.record_survey(&reports));
             if let Some(node) = lender(view.me, self.log.mark.end().stored, &reports) {
                 let term = reports[&node].vote.leader_id.term.max(self.view().term) + 1;
                 self.borrow_from(node, term).await;
@@ -310,7 +310,7 @@ impl Comparison {
             self.record_divergence(leader, index);
         } else if applied.last().is_some_and(|last| last.leader_id == report.vote.leader_id) {
             // Equal facts are not enough: the node must also follow this leader's log.
-            self.standing.send_if_modified(|standing| standing.diverged.take().is_some());
+            self.freshness.send_if_modified(|freshness| freshness.diverged.take().is_some());
         }
     }
 }

@@ -244,7 +244,7 @@ impl MembershipTask {
     }
 }
 
-/// Allows openraft's timer to start an election only while [`ElectionGuard`] and the node's standing permit it.
+/// Allows openraft's timer to start an election only while [`ElectionGuard`] and the node's freshness permit it.
 async fn control_elections(
     comparison: &Comparison,
     leader_messages: Arc<AtomicU64>,
@@ -253,7 +253,7 @@ async fn control_elections(
     let Comparison { raft, links, log, .. } = comparison;
     // An earlier run of this task may have ended while the timer was off.
     raft.runtime_config().tick(true);
-    let mut standing = comparison.standing.subscribe();
+    let mut freshness = comparison.freshness.subscribe();
     let mut checks = tokio::time::interval(CHECK_INTERVAL);
     let mut leader_is_silent = false;
     let mut was_allowed = false;
@@ -262,7 +262,7 @@ async fn control_elections(
         let is_due = tokio::select! {
             _ = checks.tick() => true,
             // The sender lives as long as `comparison`.
-            _ = standing.changed() => false,
+            _ = freshness.changed() => false,
         };
         let view = RaftView::of(&raft.metrics());
         if view.learners.contains(&view.me) && !view.leads {
@@ -274,7 +274,7 @@ async fn control_elections(
             let reached = view.count_reached(&*links.transport);
             leader_is_silent = candidacy.check(leader_messages.load(Ordering::Relaxed), reached);
         }
-        let is_allowed = leader_is_silent && standing.borrow().may_campaign(&log.mark.end());
+        let is_allowed = leader_is_silent && freshness.borrow().may_campaign(&log.mark.end());
         raft.runtime_config().elect(is_allowed);
         // The only voter has no reason to wait for the timer.
         if is_allowed

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use skein_model::facts::{Outcome, Proposal, Refusal};
 use ulid::Ulid;
 
-use super::standing::Report;
+use super::freshness::Report;
 use super::types::{Id, SnapshotMeta, Types};
 
 #[derive(Debug, Serialize, Deserialize)]

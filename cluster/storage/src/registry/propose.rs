@@ -18,7 +18,7 @@ use super::message::{Accepted, NotAccepted, Request, Response};
 use super::transfer::transfer_time;
 use super::types::Id;
 use super::view::RaftView;
-use super::{RaftRegistry, Trouble};
+use super::{RaftRegistry, ReplicationProblem};
 use skein_clock as clock;
 
 /// How often a proposal may be forwarded on its way to the leader.
@@ -244,7 +244,7 @@ impl RaftRegistry {
         }
         if self.0.disk.disk_space.is_full() {
             // Another node will become the leader, because this node stops sending heartbeats.
-            return Err(NotAccepted::NoLeader(Trouble::DiskFull.to_string()));
+            return Err(NotAccepted::NoLeader(ReplicationProblem::DiskFull.to_string()));
         }
         match view.leader {
             Some(leader) if leader == view.me => self.write_locally(proposal, timeout).await,
@@ -264,7 +264,7 @@ impl RaftRegistry {
             written = tokio::time::timeout(timeout, write) => written.map_err(|_| NotAccepted::Timeout)?,
             refusal = self.until_majority_lost() => return Err(refusal),
             _ = full.wait_for(|full| *full) => {
-                return Err(NotAccepted::NoLeader(Trouble::DiskFull.to_string()));
+                return Err(NotAccepted::NoLeader(ReplicationProblem::DiskFull.to_string()));
             }
         };
         match written {

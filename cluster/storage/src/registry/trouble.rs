@@ -11,7 +11,7 @@ const PAUSE: Duration = Duration::from_millis(250);
 
 /// Why the facts on this node may be older than on the other nodes.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Trouble {
+pub enum ReplicationProblem {
     /// The disk is full, so nothing can be written.
     DiskFull,
     /// The disk has room again, but the node has not applied all missed entries yet.
@@ -20,7 +20,7 @@ pub enum Trouble {
     Stopped(String),
 }
 
-impl fmt::Display for Trouble {
+impl fmt::Display for ReplicationProblem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::DiskFull => f.write_str("its disk is full"),
@@ -33,14 +33,14 @@ impl fmt::Display for Trouble {
 impl RaftRegistry {
     /// Returns the reason why this node cannot follow the cluster store, or `None`. Unreachable other
     /// nodes are reported by [`Self::outdated`].
-    pub fn trouble(&self) -> Option<Trouble> {
+    pub fn trouble(&self) -> Option<ReplicationProblem> {
         let disk_space = &self.0.disk.disk_space;
         if disk_space.is_full() {
-            Some(Trouble::DiskFull)
+            Some(ReplicationProblem::DiskFull)
         } else if disk_space.was_full() {
-            Some(Trouble::CatchingUp)
+            Some(ReplicationProblem::CatchingUp)
         } else {
-            RaftView::of(&self.0.raft.metrics()).stopped.map(Trouble::Stopped)
+            RaftView::of(&self.0.raft.metrics()).stopped.map(ReplicationProblem::Stopped)
         }
     }
 
@@ -77,7 +77,7 @@ impl RaftRegistry {
     }
 
     /// Waits until this node cannot follow the cluster store, and returns the reason.
-    pub async fn until_trouble(&self) -> Trouble {
+    pub async fn until_trouble(&self) -> ReplicationProblem {
         let mut full = self.0.disk.disk_space.watch_full();
         let mut metrics = self.0.raft.metrics();
         loop {

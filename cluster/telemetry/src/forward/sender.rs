@@ -45,10 +45,10 @@ fn refused(error: impl std::fmt::Display) -> SendError {
 pub(super) struct Sender {
     signal: Signal,
     connection: Connection,
-    way: Way,
+    way: OtlpTransport,
 }
 
-enum Way {
+enum OtlpTransport {
     Grpc(Channel),
     Http(Client),
 }
@@ -58,8 +58,8 @@ impl Sender {
         let timeout = collector.timeout.min(settings.export_timeout);
         let connection = Connection::new(Collector { timeout, ..collector.clone() }, settings.uses_gzip);
         let way = match collector.transport {
-            Transport::Grpc => Way::Grpc(connection.channel()),
-            Transport::Http | Transport::HttpJson => Way::Http(connection.client()),
+            Transport::Grpc => OtlpTransport::Grpc(connection.channel()),
+            Transport::Http | Transport::HttpJson => OtlpTransport::Http(connection.client()),
         };
         Self { signal, connection, way }
     }
@@ -71,8 +71,8 @@ impl Sender {
         loop {
             let attempt = async {
                 match &self.way {
-                    Way::Grpc(channel) => self.call(channel, encoded.clone()).await,
-                    Way::Http(client) => self.post(client, &encoded).await,
+                    OtlpTransport::Grpc(channel) => self.call(channel, encoded.clone()).await,
+                    OtlpTransport::Http(client) => self.post(client, &encoded).await,
                 }
             };
             let result =

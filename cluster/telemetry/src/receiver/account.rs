@@ -19,7 +19,7 @@ const MAX_MESSAGES: usize = 8;
 #[derive(Debug)]
 pub(super) struct Account {
     pub(super) sender: Sender,
-    debt: Mutex<Debt>,
+    debt: Mutex<ExcessBytes>,
     connections: Arc<Semaphore>,
     messages: Semaphore,
     refusals: Table<&'static str, AtomicU64>,
@@ -27,7 +27,7 @@ pub(super) struct Account {
 
 /// The bytes that a Machine has sent beyond its rate.
 #[derive(Debug, Default)]
-struct Debt {
+struct ExcessBytes {
     bytes: u64,
     at_ms: u64,
 }
@@ -50,7 +50,7 @@ impl Account {
     pub(super) fn admit_message(&self, now_ms: u64) -> Option<SemaphorePermit<'_>> {
         let mut debt = self.debt.lock().unwrap_or_else(PoisonError::into_inner);
         let repaid = now_ms.saturating_sub(debt.at_ms).saturating_mul(BYTES_PER_MS);
-        *debt = Debt { bytes: debt.bytes.saturating_sub(repaid), at_ms: now_ms.max(debt.at_ms) };
+        *debt = ExcessBytes { bytes: debt.bytes.saturating_sub(repaid), at_ms: now_ms.max(debt.at_ms) };
         if debt.bytes >= BURST_BYTES {
             return None;
         }

@@ -7,11 +7,11 @@ use crate::controller::action::Repair;
 use crate::testing::{APP, App, IAD, add_event, deploy};
 
 fn actions(app: &App, has_caught_up: bool) -> Vec<Action> {
-    let outlook = &Outlook { trusts_registry: true, ..Outlook::default() };
-    let situation = Situation {
+    let local_status = &LocalStatus { trusts_registry: true, ..LocalStatus::default() };
+    let situation = ControllerInput {
         node: IAD,
         facts: &app.facts,
-        outlook,
+        local_status,
         uptime: Duration::ZERO,
         has_caught_up,
         stepped_in: &BTreeSet::new(),
@@ -74,7 +74,7 @@ fn machine_is_an_orphan_only_if_current_facts_can_have_had_its_app() {
     let mut app = deployed(App::new());
     app.machines[1].state = MachineState::Destroying;
     app.apply(Command::DestroyApp { id: APP }).unwrap();
-    assert_eq!(actions(&app, true), [Action::Chore(Chore::DestroyOrphan(app.machines[0].id))]);
+    assert_eq!(actions(&app, true), [Action::LocalTask(LocalTask::DestroyOrphan(app.machines[0].id))]);
     assert_eq!(actions(&app, false), []);
     let younger = Fact::Settings(Settings { cluster: Ulid::from_parts(1, 1), ..skein_testing::settings() });
     for facts in [Facts::default(), Facts::from_facts([younger])] {

@@ -3,7 +3,7 @@
 use ulid::Ulid;
 
 use super::*;
-use crate::domain::{Configured, Reason, Trouble};
+use crate::domain::{CertificateProblem, Configured, Reason};
 use crate::facts::{App, Challenge, ChallengeKind, Command, Fact, Proposal};
 use crate::id::{NetworkId, NodeNumber, OrgId};
 
@@ -41,7 +41,7 @@ fn issuance() -> Issuance {
         host: host(),
         failures: 1,
         next_ms: 9,
-        trouble: Some(Trouble::new(Reason::NoRecords, "")),
+        trouble: Some(CertificateProblem::new(Reason::NoRecords, "")),
         limited_ms: None,
         configured: Configured::default(),
         at_ms: 1,

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::domain::{Configured, Proof, Trouble};
+use crate::domain::{CertificateProblem, Configured, Proof};
 use crate::id::{AppId, HostName, NodeNumber, OrgId, quote_wildcard};
 
 /// A certificate authority whose certificates clients trust: the one for the apps' own names, or the one for private
@@ -137,7 +137,7 @@ pub struct Issuance {
     /// When the next attempt is due, in milliseconds since 1970.
     pub next_ms: u64,
     /// Why there is no new certificate; `None` when there is no problem.
-    pub trouble: Option<Trouble>,
+    pub trouble: Option<CertificateProblem>,
     /// The earliest time at which the CA allows another order, in milliseconds since 1970, if it named
     /// one.
     pub limited_ms: Option<u64>,

@@ -57,7 +57,7 @@ async fn node_without_a_link_to_the_leader_is_current_until_it_misses_an_entry()
     until_facts(&learner, |state| *state == *leader.state()).await;
     cluster.network.cut.lock().unwrap().extend([(one, other), (other, one)]);
     let later = Some(clock::now() + BOUND);
-    until_outdated(&learner, |_| learner.0.comparison.standing.borrow().current_at > later).await;
+    until_outdated(&learner, |_| learner.0.comparison.freshness.borrow().current_at > later).await;
 
     leader.propose(app(10, "missed")).await.unwrap();
     until_outdated(&learner, |outdated| *outdated == BEHIND).await;

@@ -18,19 +18,19 @@ pub(super) enum Activity {
 
 /// The connections of one port, by client and by a number that grows with each connection.
 #[derive(Debug)]
-pub(super) struct Holdings<T> {
+pub(super) struct PortConnections<T> {
     clients: BTreeMap<ClientKey, BTreeMap<u64, T>>,
     by_count: BTreeSet<(usize, ClientKey)>,
     total: usize,
 }
 
-impl<T> Default for Holdings<T> {
+impl<T> Default for PortConnections<T> {
     fn default() -> Self {
         Self { clients: BTreeMap::new(), by_count: BTreeSet::new(), total: 0 }
     }
 }
 
-impl<T> Holdings<T> {
+impl<T> PortConnections<T> {
     pub(super) fn total(&self) -> usize {
         self.total
     }
@@ -88,13 +88,13 @@ mod tests {
 
     /// The connections that give way, one after another, to clients that have `own` each.
     fn displaced(clients: &[&[Activity]], own: usize) -> Vec<(u128, Activity)> {
-        let mut holdings = Holdings::default();
+        let mut port_connections = PortConnections::default();
         for (client, activities) in (0..).zip(clients) {
             for (number, activity) in (0..).zip(*activities) {
-                holdings.insert(Ipv6Addr::from_bits(client), number, (client, *activity));
+                port_connections.insert(Ipv6Addr::from_bits(client), number, (client, *activity));
             }
         }
-        std::iter::from_fn(|| holdings.displace(own, |(_, activity)| Some(*activity))).collect()
+        std::iter::from_fn(|| port_connections.displace(own, |(_, activity)| Some(*activity))).collect()
     }
 
     #[test]

@@ -76,13 +76,13 @@ impl fmt::Display for Outdated {
 
 /// What this node has learned from the other nodes since its start.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Standing {
+pub(super) struct Freshness {
     started: Instant,
     /// This node has applied every change that was acknowledged before this time.
     pub(super) current_at: Option<Instant>,
     pub(super) diverged: Option<Divergence>,
     /// `None` until the other nodes were asked once.
-    survey: Option<Survey>,
+    survey: Option<CommitSurvey>,
     /// The nodes that have asked for a report. A restored cluster store may not list them.
     pub(super) callers: BTreeSet<Id>,
 }
@@ -90,14 +90,14 @@ pub(super) struct Standing {
 /// The newest entries that other nodes have. If the whole data directory was restored, only they show what this node
 /// has confirmed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-struct Survey {
+struct CommitSurvey {
     /// The newest entry that is known to be committed. Every later leader has it.
     committed: Option<LogId<Id>>,
     /// The newest entry of a voter that answered the last time. It counts only while that voter can be elected.
     of_voters: Option<LogId<Id>>,
 }
 
-impl Standing {
+impl Freshness {
     pub(super) fn new(started: Instant) -> Self {
         Self { started, current_at: None, diverged: None, survey: None, callers: BTreeSet::new() }
     }
@@ -105,7 +105,7 @@ impl Standing {
     pub(super) fn record_current(&mut self, at: Instant) {
         self.current_at = self.current_at.max(Some(at));
         if self.was_current_since_start() {
-            self.survey = Some(Survey::default());
+            self.survey = Some(CommitSurvey::default());
         }
     }
 
@@ -119,7 +119,7 @@ impl Standing {
         if self.was_current_since_start() {
             return;
         }
-        let mut survey = Survey { of_voters: None, ..self.survey.unwrap_or_default() };
+        let mut survey = CommitSurvey { of_voters: None, ..self.survey.unwrap_or_default() };
         for (node, report) in reports {
             // The only voter commits an entry before it sends it.
             let committed = if report.voters.len() == 1 { report.last } else { report.applied };

@@ -36,73 +36,73 @@ fn report(voters: &[Id], applied: u64, last: u64) -> Report {
     }
 }
 
-fn surveyed(reports: impl IntoIterator<Item = (Id, Report)>) -> Standing {
-    let mut standing = Standing::new(instant());
-    standing.record_survey(&reports.into_iter().collect());
-    standing
+fn surveyed(reports: impl IntoIterator<Item = (Id, Report)>) -> Freshness {
+    let mut freshness = Freshness::new(instant());
+    freshness.record_survey(&reports.into_iter().collect());
+    freshness
 }
 
 #[test]
 fn facts_are_trusted_only_within_the_bound_after_a_confirmation() {
     let start = instant();
     let own = member(log(10, 10));
-    let mut standing = Standing::new(start);
-    assert_eq!(standing.outdated(&own, BOUND, start), Some(Outdated::Starting));
-    assert_eq!(standing.outdated(&own, BOUND, start + BOUND + SECOND), Some(Outdated::Behind(BOUND)));
-    standing.record_current(start + BOUND);
-    standing.record_current(start);
-    assert_eq!(standing.outdated(&own, BOUND, start + BOUND * 2), None);
-    assert_eq!(standing.outdated(&own, BOUND, start + BOUND * 2 + SECOND), Some(Outdated::Behind(BOUND)));
+    let mut freshness = Freshness::new(start);
+    assert_eq!(freshness.outdated(&own, BOUND, start), Some(Outdated::Starting));
+    assert_eq!(freshness.outdated(&own, BOUND, start + BOUND + SECOND), Some(Outdated::Behind(BOUND)));
+    freshness.record_current(start + BOUND);
+    freshness.record_current(start);
+    assert_eq!(freshness.outdated(&own, BOUND, start + BOUND * 2), None);
+    assert_eq!(freshness.outdated(&own, BOUND, start + BOUND * 2 + SECOND), Some(Outdated::Behind(BOUND)));
 }
 
 #[test]
 fn single_node_needs_no_confirmation_and_a_node_without_facts_is_never_trusted() {
     let start = instant();
     let own = OwnRegistry { is_alone: true, ..member(log(10, 10)) };
-    let standing = Standing::new(start);
+    let freshness = Freshness::new(start);
     let later = start + BOUND * 9;
-    assert_eq!(standing.outdated(&own, BOUND, later), None);
+    assert_eq!(freshness.outdated(&own, BOUND, later), None);
     let empty = OwnRegistry { is_listed: false, ..own };
-    assert_eq!(standing.outdated(&empty, BOUND, later), Some(Outdated::NeverReceived));
+    assert_eq!(freshness.outdated(&empty, BOUND, later), Some(Outdated::NeverReceived));
 }
 
 #[test]
 fn node_takes_no_part_in_elections_before_it_has_asked_the_others() {
     let own = log(10, 10);
-    assert!(!Standing::new(instant()).may_vote_for(Some(entry(9, 99)), &own));
+    assert!(!Freshness::new(instant()).may_vote_for(Some(entry(9, 99)), &own));
     assert!(surveyed([]).may_campaign(&own));
 }
 
 #[test]
 fn restored_node_votes_as_if_it_had_what_it_has_confirmed() {
-    let standing = surveyed([]);
+    let freshness = surveyed([]);
     let own = log(10, 20);
-    assert!(!standing.may_campaign(&own));
-    assert!(!standing.may_vote_for(Some(entry(1, 19)), &own));
-    assert!(standing.may_vote_for(Some(entry(1, 20)), &own));
-    assert_eq!(standing.outdated(&member(own), BOUND, instant()), Some(Outdated::Restored));
+    assert!(!freshness.may_campaign(&own));
+    assert!(!freshness.may_vote_for(Some(entry(1, 19)), &own));
+    assert!(freshness.may_vote_for(Some(entry(1, 20)), &own));
+    assert_eq!(freshness.outdated(&member(own), BOUND, instant()), Some(Outdated::Restored));
 }
 
 #[test]
 fn uncommitted_entries_of_others_count_only_while_their_voter_answers() {
     let own = log(10, 10);
     let voters = [1, 2, 3];
-    let mut standing = surveyed([(2, report(&voters, 12, 14)), (4, report(&voters, 12, 16))]);
-    assert!(!standing.may_vote_for(Some(entry(1, 13)), &own));
-    assert!(standing.may_vote_for(Some(entry(1, 14)), &own), "node 4 has no vote and can't be elected");
-    standing.record_survey(&BTreeMap::new());
-    assert!(standing.may_vote_for(Some(entry(1, 12)), &own));
-    assert!(!standing.may_vote_for(Some(entry(1, 11)), &own));
+    let mut freshness = surveyed([(2, report(&voters, 12, 14)), (4, report(&voters, 12, 16))]);
+    assert!(!freshness.may_vote_for(Some(entry(1, 13)), &own));
+    assert!(freshness.may_vote_for(Some(entry(1, 14)), &own), "node 4 has no vote and can't be elected");
+    freshness.record_survey(&BTreeMap::new());
+    assert!(freshness.may_vote_for(Some(entry(1, 12)), &own));
+    assert!(!freshness.may_vote_for(Some(entry(1, 11)), &own));
 }
 
 #[test]
 fn only_voter_takes_lost_entries_from_the_node_that_has_most() {
     let reports = BTreeMap::from([(2, report(&[1], 10, 12)), (3, report(&[1], 10, 11))]);
-    let standing = surveyed(reports.clone());
+    let freshness = surveyed(reports.clone());
     let own = log(10, 10);
-    assert!(!standing.may_campaign(&own));
+    assert!(!freshness.may_campaign(&own));
     let only_voter = OwnRegistry { is_only_voter: true, ..member(own) };
-    assert_eq!(standing.outdated(&only_voter, BOUND, instant()), Some(Outdated::Restored));
+    assert_eq!(freshness.outdated(&only_voter, BOUND, instant()), Some(Outdated::Restored));
     assert_eq!(lender(1, own.stored, &reports), Some(2));
     assert_eq!(lender(1, Some(entry(1, 12)), &reports), None);
     assert_eq!(lender(1, own.stored, &BTreeMap::from([(2, report(&[1, 2, 3], 10, 12))])), None);

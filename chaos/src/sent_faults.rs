@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use skein_api_client::CallError;
 use skein_model::NodeName;
-use skein_model::event::FaultNews;
+use skein_model::event::FaultUpdate;
 use skein_testbed::{NodeView, Testbed};
 use tokio::task::JoinSet;
 
@@ -14,24 +14,27 @@ const TIMEOUT: Duration = Duration::from_secs(1);
 
 /// What each node was told last, with the incarnation of its process.
 #[derive(Debug, Default)]
-pub(crate) struct Told(BTreeMap<NodeName, (u64, FaultNews)>);
+pub(crate) struct SentFaults(BTreeMap<NodeName, (u64, FaultUpdate)>);
 
-impl Told {
+impl SentFaults {
     /// A node that does not answer lacks links in its traces, until the next change.
-    pub(crate) async fn update(&mut self, testbed: &Testbed, nodes: &[NodeView], news: Vec<FaultNews>) {
+    pub(crate) async fn update(&mut self, testbed: &Testbed, nodes: &[NodeView], news: Vec<FaultUpdate>) {
         let mut calls = JoinSet::new();
         for (node, news) in nodes.iter().zip(news) {
-            let told = (node.incarnation, news);
-            let is_known = told.1.faults.is_empty() || self.0.get(&node.spec.name) == Some(&told);
+            let sent_faults = (node.incarnation, news);
+            let is_known =
+                sent_faults.1.faults.is_empty() || self.0.get(&node.spec.name) == Some(&sent_faults);
             let Some(api) = node.api().filter(|_| !is_known) else { continue };
-            let call = testbed.client(api, TIMEOUT).tell_of_faults(&told.1);
+            let call = testbed.client(api, TIMEOUT).tell_of_faults(&sent_faults.1);
             let name = node.spec.name.clone();
-            calls.spawn(async move { (name, told, call.await) });
+            calls.spawn(async move { (name, sent_faults, call.await) });
         }
-        for (name, told, result) in calls.join_all().await {
+        for (name, sent_faults, result) in calls.join_all().await {
             match result {
                 // A node of an earlier version has no such route.
-                Ok(()) | Err(CallError::Refused { status: 404 | 405, .. }) => drop(self.0.insert(name, told)),
+                Ok(()) | Err(CallError::Refused { status: 404 | 405, .. }) => {
+                    drop(self.0.insert(name, sent_faults))
+                }
                 Err(error) => tracing::warn!(node = %name, %error, "a node was not told about the faults"),
             }
         }

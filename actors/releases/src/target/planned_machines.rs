@@ -28,7 +28,7 @@ pub(super) fn primary_region(group: &Group) -> String {
     group.config.env.get("PRIMARY_REGION").map(|region| region.to_ascii_lowercase()).unwrap_or_default()
 }
 
-pub(crate) struct Lineup<'a> {
+pub(crate) struct PlannedMachines<'a> {
     /// The oldest first.
     pub(crate) machines: Vec<Assignment>,
     pub(super) inventory: &'a Inventory,
@@ -41,7 +41,7 @@ pub(crate) struct Lineup<'a> {
     last_holders: BTreeMap<&'a VolumeId, (MachineId, usize)>,
 }
 
-impl<'a> Lineup<'a> {
+impl<'a> PlannedMachines<'a> {
     pub(crate) fn new(
         machines: Vec<Assignment>,
         inventory: &'a Inventory,

@@ -9,39 +9,39 @@ use skein_machine::{MachineError, Machines, Update};
 use skein_model::MachineId;
 use skein_model::facts::{Deferred, Work};
 use skein_model::machine::MachineConfig;
-use skein_releases::fleet::Chore;
+use skein_releases::fleet::LocalTask;
 use skein_storage::registry::RaftRegistry;
 
 /// The least time between two counts of the age of snapshots.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10 * 60);
 
-pub struct Chores {
+pub struct LocalTasks {
     machines: Machines,
     registry: RaftRegistry,
     /// When the age of the snapshots was last counted.
     counted_at: Mutex<Instant>,
 }
 
-impl Chores {
+impl LocalTasks {
     pub fn new(machines: Machines, registry: RaftRegistry) -> Self {
         Self { machines, registry, counted_at: Mutex::new(clock::now()) }
     }
 
-    pub async fn perform(&self, chore: Chore) -> Result<(), MachineError> {
-        match chore {
-            Chore::Deferred(deferred) => self.settle(&deferred).await,
-            Chore::DestroyOrphan(id) => self.destroy_orphan(id).await,
-            Chore::Start(id) => self.machines.start_machine(id).await.map(drop),
-            Chore::Restart(id) => self.machines.drain_and_restart(id, None).await,
-            Chore::Stop(id) => self.machines.drain_and_stop(id, None).await,
+    pub async fn perform(&self, local_task: LocalTask) -> Result<(), MachineError> {
+        match local_task {
+            LocalTask::Deferred(deferred) => self.settle(&deferred).await,
+            LocalTask::DestroyOrphan(id) => self.destroy_orphan(id).await,
+            LocalTask::Start(id) => self.machines.start_machine(id).await.map(drop),
+            LocalTask::Restart(id) => self.machines.drain_and_restart(id, None).await,
+            LocalTask::Stop(id) => self.machines.drain_and_stop(id, None).await,
             // The files are kept while a Machine has them. The Machines of a destroyed app end a moment after its
             // volumes, and a node of an older version destroys a volume without asking this node.
-            Chore::RemoveFiles(id) => {
+            LocalTask::RemoveFiles(id) => {
                 self.machines.remove_volume(self.machines.lock_unused_volume(&id).await?).await?;
                 tracing::info!(volume = %id, "the files of a destroyed volume are removed");
                 Ok(())
             }
-            Chore::Sweep => {
+            LocalTask::Sweep => {
                 let copies =
                     self.machines.remove_unfinished_copies().await.and(self.decide_abandoned_copies().await);
                 copies.and(self.count_snapshot_age().await).and(self.remove_old_snapshots().await)

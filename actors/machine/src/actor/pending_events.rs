@@ -10,7 +10,7 @@ use crate::life::Source;
 
 /// What has begun and is not reported yet. Each method returns the events that are complete.
 #[derive(Debug)]
-pub(super) struct Story {
+pub(super) struct PendingEvents {
     machine: MachineId,
     app: AppId,
     /// Such as `Machine 1234 of shop`.
@@ -43,7 +43,7 @@ pub(super) struct Change<'a> {
     pub(super) error: Option<&'a str>,
 }
 
-impl Story {
+impl PendingEvents {
     pub(super) fn new(machine: MachineId, app: AppId, app_name: &str) -> Self {
         Self {
             machine,
@@ -215,8 +215,8 @@ mod tests {
 
     use super::*;
 
-    fn story() -> Story {
-        Story::new(MachineId::from_bits(1), AppId(ulid::Ulid(1)), "shop")
+    fn pending_events() -> PendingEvents {
+        PendingEvents::new(MachineId::from_bits(1), AppId(ulid::Ulid(1)), "shop")
     }
 
     fn change(kind: &str, state: MachineState, source: Source) -> Change<'_> {
@@ -229,12 +229,13 @@ mod tests {
 
     #[test]
     fn start_has_its_parts_and_no_error() {
-        let mut story = story();
-        let mut events = story.on_change(change("start", MachineState::Starting, Source::Proxy), 1_000);
-        events.extend(story.on_process(3_000));
-        events.extend(story.on_change(change("start", MachineState::Started, Source::Node), 3_000));
-        events.extend(story.on_ready(9_000));
-        events.extend(story.on_ready(10_000));
+        let mut pending_events = pending_events();
+        let mut events =
+            pending_events.on_change(change("start", MachineState::Starting, Source::Proxy), 1_000);
+        events.extend(pending_events.on_process(3_000));
+        events.extend(pending_events.on_change(change("start", MachineState::Started, Source::Node), 3_000));
+        events.extend(pending_events.on_ready(9_000));
+        events.extend(pending_events.on_ready(10_000));
 
         let why = "(autostart, for a request)";
         assert_eq!(
@@ -253,25 +254,25 @@ mod tests {
 
     #[test]
     fn crash_fails_the_start_quotes_no_output_and_leads_to_the_next_start() {
-        let mut story = story();
-        story.on_change(change("start", MachineState::Starting, Source::User), 1);
+        let mut pending_events = pending_events();
+        pending_events.on_change(change("start", MachineState::Starting, Source::User), 1);
         let details =
             json!({"exit_event": {"exit_code": 42, "signal": -1, "error": "it last wrote: hunter2"}});
         let exit = Change { details: Some(&details), ..change("exit", MachineState::Stopped, Source::Node) };
-        let events = story.on_change(exit, 2);
-        story.on_change(change("start", MachineState::Starting, Source::Node), 3);
+        let events = pending_events.on_change(exit, 2);
+        pending_events.on_change(change("start", MachineState::Starting, Source::Node), 3);
 
         assert_eq!(texts(&events), ["has ended before it was ready", "has exited with code 42"]);
         assert!(events.iter().all(|event| event.error.as_deref() == Some("exited with code 42")));
-        assert_eq!(story.on_ready(4)[1].links[0].to, events[1].id);
+        assert_eq!(pending_events.on_ready(4)[1].links[0].to, events[1].id);
     }
 
     #[test]
     fn stop_lasts_from_its_order_and_names_who_gave_it() {
-        let mut story = story();
-        story.on_change(change("stop", MachineState::Stopping, Source::Proxy), 5);
+        let mut pending_events = pending_events();
+        pending_events.on_change(change("stop", MachineState::Stopping, Source::Proxy), 5);
         let details = json!({"exit_event": {"requested_stop": true, "exit_code": 130}});
-        let events = story.on_change(
+        let events = pending_events.on_change(
             Change { details: Some(&details), ..change("exit", MachineState::Stopped, Source::Node) },
             8,
         );
