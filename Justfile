@@ -5,7 +5,7 @@ set positional-arguments := true
 # In a static binary, the crate getrandom does not find the C library's function by itself. It would wait for /dev/random
 # instead, which can take minutes in a virtual machine without a source of entropy.
 static := '-Ctarget-feature=+crt-static --cfg=getrandom_backend="linux_getrandom"'
-servers := "images:: limits:: lost_server:: https_proxy:: releases::server_ server_network:: public_ports:: restored_registry:: revocation:: anycast:: first_year:: full_disk:: geo_dns:: laptop:: network:: package:: ports:: wildcard:: refusals:: removal:: restarts:: upgrades::"
+servers := "images:: limits:: lost_server:: https_proxy:: releases::server_ server_network:: public_ports:: restored_cluster_store:: revocation:: anycast:: first_year:: full_disk:: geo_dns:: laptop:: network:: package:: ports:: wildcard:: refusals:: removal:: restarts:: upgrades::"
 
 [private]
 default:

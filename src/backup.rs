@@ -16,7 +16,7 @@ use self::restore::RestoreArgs;
 use self::stores::Source;
 pub(crate) use self::stores::{describe, store};
 use self::verify::VerifyArgs;
-use crate::contexts::{create_folder, write_private};
+use crate::contexts::{create_directory, write_private};
 use crate::ctx::Ctx;
 use crate::out::{self, Confirmed, Table};
 use crate::period;
@@ -124,7 +124,7 @@ pub(crate) async fn set_up_with_new_key(
     ctx: &Ctx,
 ) -> anyhow::Result<BackupPlanJson> {
     let key = BackupKey::generate();
-    let file = create_folder(ctx.config_root().as_deref())?.join(key_file::name(&key.public().id()));
+    let file = create_directory(ctx.config_root().as_deref())?.join(key_file::name(&key.public().id()));
     let domain = client.status().await?.base_domain;
     write_private(
         &file,

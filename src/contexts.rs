@@ -49,7 +49,7 @@ fn ip_of(host: &str) -> Option<IpAddr> {
 }
 
 /// Whether the host of a URL is this host.
-pub(crate) fn is_this_computer(host: &str) -> bool {
+pub(crate) fn is_this_host(host: &str) -> bool {
     ip_of(host).map_or(host == "localhost" || host.ends_with(".localhost"), |ip| ip.is_loopback())
 }
 
@@ -82,9 +82,9 @@ impl Context {
 }
 
 impl Contexts {
-    /// Reads the file in `folder`. Without one there are no contexts.
-    pub(crate) fn load(folder: Option<&Path>) -> anyhow::Result<Self> {
-        let Some(path) = folder.map(|folder| folder.join(FILE)) else { return Ok(Self::default()) };
+    /// Reads the file in `directory`. Without one there are no contexts.
+    pub(crate) fn load(directory: Option<&Path>) -> anyhow::Result<Self> {
+        let Some(path) = directory.map(|directory| directory.join(FILE)) else { return Ok(Self::default()) };
         let read = || {
             let mut file = match File::open(&path) {
                 Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Self::default()),
@@ -116,38 +116,40 @@ impl Contexts {
 
     /// Changes the file, while no other command can.
     pub(crate) fn change<T>(
-        folder: Option<&Path>,
+        directory: Option<&Path>,
         change: impl FnOnce(&mut Self) -> anyhow::Result<T>,
     ) -> anyhow::Result<T> {
-        let folder = create_folder(folder)?;
-        let _lock = Flock::lock(File::open(folder)?, FlockArg::LockExclusive).map_err(|(_, error)| error)?;
-        let mut contexts = Self::load(Some(folder))?;
+        let directory = create_directory(directory)?;
+        let _lock =
+            Flock::lock(File::open(directory)?, FlockArg::LockExclusive).map_err(|(_, error)| error)?;
+        let mut contexts = Self::load(Some(directory))?;
         let result = change(&mut contexts)?;
-        write_private(&folder.join(FILE), &toml::Table::try_from(&contexts)?.to_string())?;
+        write_private(&directory.join(FILE), &toml::Table::try_from(&contexts)?.to_string())?;
         Ok(result)
     }
 }
 
 /// Creates the directory for the user's secrets, if it is missing.
-pub(crate) fn create_folder(folder: Option<&Path>) -> anyhow::Result<&Path> {
-    let folder = folder.context("HOME is not set; set SKEIN_HOME to a directory for contexts and keys")?;
+pub(crate) fn create_directory(directory: Option<&Path>) -> anyhow::Result<&Path> {
+    let directory =
+        directory.context("HOME is not set; set SKEIN_HOME to a directory for contexts and keys")?;
     DirBuilder::new()
         .recursive(true)
         .mode(0o700)
-        .create(folder)
-        .with_context(|| format!("create {}", folder.display()))?;
-    Ok(folder)
+        .create(directory)
+        .with_context(|| format!("create {}", directory.display()))?;
+    Ok(directory)
 }
 
 /// Replaces a file by one that only the user can read.
 pub(crate) fn write_private(path: &Path, text: &str) -> anyhow::Result<()> {
     let write = || {
-        let folder = path.parent().unwrap_or(Path::new("."));
-        let mut file = tempfile::NamedTempFile::new_in(folder)?;
+        let directory = path.parent().unwrap_or(Path::new("."));
+        let mut file = tempfile::NamedTempFile::new_in(directory)?;
         file.write_all(text.as_bytes())?;
         file.as_file().sync_all()?;
         fs::rename(file.into_temp_path().keep()?, path)?;
-        File::open(folder)?.sync_all()
+        File::open(directory)?.sync_all()
     };
     write().with_context(|| format!("write {}", path.display()))
 }

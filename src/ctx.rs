@@ -15,7 +15,7 @@ use skein_api_client::{Client, Target};
 use skein_api_types::ClusterJson;
 use skein_testbed::{ClusterName, Home};
 
-use crate::contexts::{Context, Contexts, is_this_computer};
+use crate::contexts::{Context, Contexts, is_this_host};
 use crate::{local_node, out};
 
 /// The beginning of the names of the testbeds of `skein run`.
@@ -187,7 +187,7 @@ impl Ctx {
             let token = token.with_context(|| format!(
                 "set SKEIN_API_TOKEN to a token for {url}; the operator's is in operator.token of the first node's \
                  data_dir, and `skein node recover --operator-token` replaces a lost one"))?;
-            if !uri.as_ref().and_then(http::Uri::host).is_some_and(is_this_computer) {
+            if !uri.as_ref().and_then(http::Uri::host).is_some_and(is_this_host) {
                 out::set_target(url.trim().to_owned());
             }
             return Ok(Target::new(url, token));

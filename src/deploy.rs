@@ -135,12 +135,15 @@ async fn plan_and_deploy(client: &Client, deploy: Deploy) -> anyhow::Result<Outc
         listing => listing?,
     };
     // Everything that can be checked in advance is checked before the deploy changes anything.
-    let folder =
-        deploy.folder.clone().map_or_else(std::env::current_dir, Ok).context("find the current directory")?;
+    let directory = deploy
+        .directory
+        .clone()
+        .map_or_else(std::env::current_dir, Ok)
+        .context("find the current directory")?;
     let status = client.status().await?;
     deploy.rollout.check_support(&status)?;
     let Deploy { config, command, build_args, .. } = &deploy;
-    let sources = Sources { folder: &folder, config, file: &file, command, build_args };
+    let sources = Sources { directory: &directory, config, file: &file, command, build_args };
     sources.check_options()?;
     let label = build_args.label()?;
     let mut contents = Contents::plan(client, &status, &deploy, sources, &existing.machines).await?;

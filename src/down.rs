@@ -64,8 +64,8 @@ pub(crate) async fn stop(args: DownArgs, ctx: &Ctx) -> anyhow::Result<ExitCode> 
 /// files of its subordinate ids.
 pub(crate) fn remove_nodes() -> ExitCode {
     skein_machine::user_namespace::enter();
-    let folder = std::env::args_os().nth(2).unwrap_or_default();
-    match folder_tree::remove(folder.as_ref()) {
+    let directory = std::env::args_os().nth(2).unwrap_or_default();
+    match folder_tree::remove(directory.as_ref()) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             out::error(&error.into());

@@ -25,18 +25,19 @@ pub(crate) fn completions(args: &CompletionsArgs, mut command: Command) -> anyho
 #[derive(Debug, Args)]
 pub(crate) struct ManArgs {
     /// A directory for one page per command, such as /usr/local/share/man/man1; the first page is printed when it is not given
-    folder: Option<PathBuf>,
+    directory: Option<PathBuf>,
 }
 
 /// Prints the main man page, or writes all pages to a directory.
 pub(crate) fn man(args: ManArgs, command: Command) -> anyhow::Result<()> {
-    let Some(folder) = args.folder else {
+    let Some(directory) = args.directory else {
         let mut page = Vec::new();
         clap_mangen::Man::new(command).render(&mut page).context("write the page")?;
         return out::relay(&page, &[]);
     };
-    std::fs::create_dir_all(&folder).with_context(|| format!("make {}", folder.display()))?;
-    clap_mangen::generate_to(command, &folder).with_context(|| format!("write to {}", folder.display()))?;
-    out::note(&format!("the pages are in {}", folder.display()));
+    std::fs::create_dir_all(&directory).with_context(|| format!("make {}", directory.display()))?;
+    clap_mangen::generate_to(command, &directory)
+        .with_context(|| format!("write to {}", directory.display()))?;
+    out::note(&format!("the pages are in {}", directory.display()));
     Ok(())
 }

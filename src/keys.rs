@@ -28,9 +28,9 @@ pub(crate) async fn run(KeysCommand::Rotate { confirmed }: KeysCommand, ctx: &Ct
         return Ok(());
     }
     let rotated = client.rotate_keys().await?;
-    let folder = ctx.config_root();
-    if Contexts::load(folder.as_deref())?.contexts.values().any(|context| context.cluster == cluster) {
-        Contexts::change(folder.as_deref(), |file| {
+    let directory = ctx.config_root();
+    if Contexts::load(directory.as_deref())?.contexts.values().any(|context| context.cluster == cluster) {
+        Contexts::change(directory.as_deref(), |file| {
             let pinned = file
                 .contexts
                 .values_mut()

@@ -12,7 +12,7 @@ use crate::ctx::Ctx;
 use crate::out;
 
 /// The directory of the CA, beside those of the testbeds. No testbed can have this name.
-const FOLDER: &str = "_authority";
+const DIRECTORY: &str = "_authority";
 
 /// The directories for local CAs in Debian, Fedora, Arch and openSUSE, and the commands that take them in.
 const SYSTEM_STORES: [(&str, &[&str]); 4] = [
@@ -25,30 +25,30 @@ const SYSTEM_STORES: [(&str, &[&str]); 4] = [
 const CHROMIUM_STORES: [&str; 3] =
     [".pki/nssdb", ".local/share/pki/nssdb", "snap/chromium/current/.pki/nssdb"];
 /// The directories with the profiles of Firefox.
-const FIREFOX_FOLDERS: [&str; 3] =
+const FIREFOX_DIRECTORIES: [&str; 3] =
     [".mozilla/firefox", ".config/mozilla/firefox", "snap/firefox/common/.mozilla/firefox"];
 
 /// Returns the directory of the CA, which it creates the first time.
-pub(crate) fn folder(state_root: &Path) -> anyhow::Result<PathBuf> {
-    let folder = std::path::absolute(state_root.join(FOLDER))?;
-    if !folder.exists() {
+pub(crate) fn directory(state_root: &Path) -> anyhow::Result<PathBuf> {
+    let directory = std::path::absolute(state_root.join(DIRECTORY))?;
+    if !directory.exists() {
         let create = || -> anyhow::Result<()> {
             std::fs::create_dir_all(state_root)?;
-            let new = tempfile::Builder::new().prefix(FOLDER).tempdir_in(state_root)?;
+            let new = tempfile::Builder::new().prefix(DIRECTORY).tempdir_in(state_root)?;
             RootCa::generate("localhost")?.save(new.path())?;
             // Of two commands that get here at once, the second one takes the CA of the first.
-            Ok(std::fs::rename(new.path(), &folder)
-                .or_else(|error| if folder.exists() { Ok(()) } else { Err(error) })?)
+            Ok(std::fs::rename(new.path(), &directory)
+                .or_else(|error| if directory.exists() { Ok(()) } else { Err(error) })?)
         };
-        create().with_context(|| format!("create {}", folder.display()))?;
+        create().with_context(|| format!("create {}", directory.display()))?;
     }
-    RootCa::load(&folder).with_context(|| {
+    RootCa::load(&directory).with_context(|| {
         format!(
             "read {}; remove that directory for a new CA, and run `skein certs trust` again",
-            folder.display()
+            directory.display()
         )
     })?;
-    Ok(folder)
+    Ok(directory)
 }
 
 #[derive(Debug, Args)]
@@ -70,9 +70,9 @@ enum Store {
 }
 
 pub(crate) fn trust(args: &TrustArgs, ctx: &Ctx) -> anyhow::Result<()> {
-    let folder = folder(&ctx.state_root()?)?;
-    let root = RootCa::load(&folder)?;
-    let pem = folder.join(RootCa::CERTIFICATE_FILE);
+    let directory = directory(&ctx.state_root()?)?;
+    let root = RootCa::load(&directory)?;
+    let pem = directory.join(RootCa::CERTIFICATE_FILE);
     // The end of the signature tells the CAs of several users apart.
     let name = format!(
         "skein-{}",
@@ -130,8 +130,10 @@ fn change_browsers(name: &str, pem: Option<&Path>, ctx: &Ctx) -> anyhow::Result<
         std::fs::create_dir_all(&stores[0]).with_context(|| format!("create {}", stores[0].display()))?;
         certutil(&stores[0], &["-N", "--empty-password"].map(OsStr::new))?;
     }
-    let profiles =
-        FIREFOX_FOLDERS.iter().filter_map(|folder| std::fs::read_dir(home.join(folder)).ok()).flatten();
+    let profiles = FIREFOX_DIRECTORIES
+        .iter()
+        .filter_map(|directory| std::fs::read_dir(home.join(directory)).ok())
+        .flatten();
     stores.extend(profiles.flatten().map(|profile| profile.path()));
     stores.retain(has_database);
     for store in &stores {
@@ -153,18 +155,19 @@ fn change_browsers(name: &str, pem: Option<&Path>, ctx: &Ctx) -> anyhow::Result<
 
 /// As [`change_browsers`], for the store of the system.
 fn change_system(name: &str, pem: Option<&Path>) -> anyhow::Result<PathBuf> {
-    let Some((folder, update)) = SYSTEM_STORES.iter().find(|(folder, _)| Path::new(folder).is_dir()) else {
+    let Some((directory, update)) = SYSTEM_STORES.iter().find(|(directory, _)| Path::new(directory).is_dir())
+    else {
         bail!("this system has no known directory for CAs; install ca-certificates, or pass --only browsers");
     };
     let as_root = |words: &[&OsStr]| {
         let mut command = Command::new(if nix::unistd::geteuid().is_root() { "env" } else { "sudo" });
         run(command.args(words), "run this as root, or pass --only browsers")
     };
-    let file = Path::new(folder).join(format!("{name}.crt"));
+    let file = Path::new(directory).join(format!("{name}.crt"));
     match pem {
         Some(pem) => as_root(&["install".as_ref(), "-m644".as_ref(), pem.as_os_str(), file.as_os_str()])?,
         None => as_root(&["rm".as_ref(), "-f".as_ref(), file.as_os_str()])?,
     }
     as_root(&update.iter().map(OsStr::new).collect::<Vec<_>>())?;
-    Ok(folder.into())
+    Ok(directory.into())
 }

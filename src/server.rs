@@ -4,12 +4,12 @@
 //! as a helper, which answers requests (`protocol`, `helper`). Only its last request changes the server (`changes`), and
 //! the helper completes or undoes that by itself. So a connection can break at any time.
 
+mod binary;
 mod changes;
 mod config;
 mod drain;
 mod files;
 mod helper;
-mod program;
 mod protocol;
 mod remove;
 mod service;

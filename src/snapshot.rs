@@ -95,8 +95,8 @@ fn write(file: &Path, page: &str, force: bool) -> anyhow::Result<()> {
     let written = options.open(file).and_then(|mut file| file.write_all(page.as_bytes()));
     match written {
         Err(error) if error.kind() == ErrorKind::NotFound => {
-            let folder = file.parent().unwrap_or(file);
-            bail!("there is no directory {} to write the snapshot to", folder.display())
+            let directory = file.parent().unwrap_or(file);
+            bail!("there is no directory {} to write the snapshot to", directory.display())
         }
         other => other.with_context(|| format!("write the snapshot to {}", file.display())),
     }

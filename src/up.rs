@@ -22,7 +22,7 @@ use skein_machine::OWN_PROGRAM;
 use skein_machine::isolation::{ChosenIsolation, choose};
 use skein_model::AppName;
 use skein_model::isolation::{Isolation, IsolationChoice};
-use skein_testbed::{ClusterDir, ClusterName, Front, Home, NodeSpec, Progress, Testbed};
+use skein_testbed::{ApiProxy, ClusterDir, ClusterName, Home, NodeSpec, Progress, Testbed};
 
 use self::apps::App;
 use self::args::ClusterArgs;
@@ -231,7 +231,7 @@ impl Up {
             self.environment.clone(),
             self.interpreter,
         ));
-        let _front = Front::serve(testbed, routes)?;
+        let _api_proxy = ApiProxy::serve(testbed, routes)?;
         let ready = async {
             let deployed = self.deploy(testbed).await;
             testbed.begin_distances().await?;

@@ -15,7 +15,7 @@ use skein_entropy as entropy;
 use skein_model::{NetworkName, OrgSlug, PeerName, sixpn};
 use skein_wireguard::MeshSecret;
 
-use super::contexts::is_this_computer;
+use super::contexts::is_this_host;
 use super::ctx::Ctx;
 use super::out::{self, Table};
 
@@ -193,7 +193,7 @@ async fn create(
     let name = &peer.name;
     let writing = async {
         let is_remote =
-            client.url().parse::<http::Uri>().is_ok_and(|url| !url.host().is_some_and(is_this_computer));
+            client.url().parse::<http::Uri>().is_ok_and(|url| !url.host().is_some_and(is_this_host));
         if let Some(endpoint) = peer.endpoint.filter(|endpoint| is_remote && endpoint.ip().is_loopback()) {
             let node = &peer.node;
             anyhow::bail!(

@@ -219,7 +219,7 @@ impl Faults {
             Fault::Pause { node } => testbed.pause(node).await?,
             Fault::Drain { node } => drain(testbed, node).await?,
             Fault::Restart { node } => drop(testbed.restart(node).await?),
-            Fault::Restore { node } => testbed.restore_registry(node).await?,
+            Fault::Restore { node } => testbed.restore_cluster_store(node).await?,
             Fault::Clone { node } => testbed.start_copy(node).await?,
             Fault::CrashActor { node, actor } => *actor = lookup::crash_actor(testbed, node, actor).await?,
             Fault::Machine { effect: MachineFault::Crash, .. } => {

@@ -244,7 +244,7 @@ async fn crash_is_a_signal_to_the_machine_and_is_not_listed() {
 }
 
 #[tokio::test]
-async fn leader_stands_for_the_node_that_leads_the_registry() {
+async fn leader_stands_for_the_node_that_leads_the_cluster_store() {
     let dir = tempfile::tempdir().unwrap();
     let (_testbed, faults) = testbed(&dir).await;
     assert_eq!(inject(&faults, "pause leader", None).await.unwrap().text, "pause iad-1");

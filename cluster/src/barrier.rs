@@ -9,14 +9,14 @@
 use std::fmt;
 use std::time::Duration;
 
-use skein_model::snapshot::Snapshot;
+use skein_model::cluster_view::ClusterView;
 use skein_model::wire::NodeVersions;
 use skein_model::{NodeLabel, NodeNumber};
 use tokio::task::JoinSet;
 use tokio::time::{self, Instant};
 
 use crate::BoxFuture;
-use crate::published_snapshot::SnapshotReader;
+use crate::published_view::ClusterViewReader;
 
 /// How long a node that answers `Query::Barrier` waits before it reports what it has not seen. The
 /// caller then asks again, so it knows the reason before its own deadline.
@@ -51,7 +51,7 @@ pub struct NotSeen {
     pub nodes: Vec<NodeLabel>,
     /// If the cluster store is behind: the last entry that the node has applied, and the entry that it
     /// needs.
-    pub registry: Option<(u64, u64)>,
+    pub cluster_store: Option<(u64, u64)>,
 }
 
 impl fmt::Display for NotSeen {
@@ -60,7 +60,7 @@ impl fmt::Display for NotSeen {
         for (index, node) in self.nodes.iter().enumerate() {
             write!(f, "{} {node}'s latest state", if index == 0 { "" } else { "," })?;
         }
-        if let Some((applied, required)) = self.registry {
+        if let Some((applied, required)) = self.cluster_store {
             let conjunction = if self.nodes.is_empty() { "" } else { " nor" };
             write!(f, "{conjunction} cluster store entry {required} (it is at {applied})")?;
         }
@@ -96,20 +96,20 @@ impl fmt::Display for BarrierError {
 ///
 /// # Errors
 /// [`NotSeen`] with the missing state.
-pub fn check_seen(snapshot: &Snapshot, required: &[NodeVersions]) -> Result<(), NotSeen> {
+pub fn check_seen(cluster_view: &ClusterView, required: &[NodeVersions]) -> Result<(), NotSeen> {
     let reached = |versions: &NodeVersions| {
-        let node = snapshot.nodes.get(&versions.node);
+        let node = cluster_view.nodes.get(&versions.node);
         node.is_some_and(|node| (node.generation, node.version) >= (versions.generation, versions.version))
-            || snapshot.registry.was_removed(versions.node)
+            || cluster_view.cluster_store.was_removed(versions.node)
     };
     let nodes: Vec<_> = required
         .iter()
         .filter(|versions| !reached(versions))
-        .map(|versions| snapshot.registry.node_label(versions.node))
+        .map(|versions| cluster_view.cluster_store.node_label(versions.node))
         .collect();
     let applied = required.iter().map(|versions| versions.applied).max().unwrap_or_default();
-    let registry = (snapshot.applied < applied).then_some((snapshot.applied, applied));
-    if nodes.is_empty() && registry.is_none() { Ok(()) } else { Err(NotSeen { nodes, registry }) }
+    let cluster_store = (cluster_view.applied < applied).then_some((cluster_view.applied, applied));
+    if nodes.is_empty() && cluster_store.is_none() { Ok(()) } else { Err(NotSeen { nodes, cluster_store }) }
 }
 
 /// Waits until this node's cluster view includes all of `required`. This is the answer to
@@ -119,14 +119,14 @@ pub fn check_seen(snapshot: &Snapshot, required: &[NodeVersions]) -> Result<(), 
 /// [`NotSeen`] with the state that is missing at the deadline or when no more cluster views are
 /// published.
 pub async fn wait_until_seen(
-    reader: &SnapshotReader,
+    reader: &ClusterViewReader,
     required: &[NodeVersions],
     deadline: Instant,
 ) -> Result<(), NotSeen> {
-    let mut snapshots = reader.watch();
+    let mut cluster_views = reader.watch();
     loop {
         let Err(missing) = check_seen(&reader.load(), required) else { return Ok(()) };
-        match time::timeout_at(deadline, snapshots.changed()).await {
+        match time::timeout_at(deadline, cluster_views.changed()).await {
             Ok(Ok(())) => {}
             Ok(Err(_)) => return Err(missing),
             // The newest cluster view decides, even if it arrived together with the deadline.
@@ -140,15 +140,15 @@ pub async fn wait_until_seen(
 /// # Errors
 /// [`BarrierError`] with the nodes that are behind at the deadline.
 pub async fn run(
-    reader: &SnapshotReader,
+    reader: &ClusterViewReader,
     own: NodeVersions,
     peers: &dyn BarrierPeers,
     deadline: Instant,
 ) -> Result<Vec<NodeVersions>, BarrierError> {
-    let snapshot = reader.load();
-    let others = snapshot.nodes.iter().filter(|(number, node)| **number != own.node && node.alive);
+    let cluster_view = reader.load();
+    let others = cluster_view.nodes.iter().filter(|(number, node)| **number != own.node && node.alive);
     let others: Vec<NodeNumber> = others.map(|(number, _)| *number).collect();
-    drop(snapshot);
+    drop(cluster_view);
 
     // The other nodes get a shorter deadline, so that their reasons arrive before this node's
     // deadline.
@@ -171,7 +171,7 @@ pub async fn run(
     let (own_result, peer_results) = tokio::join!(own_result, peer_results);
     let mut behind = peer_results.err().map(|error| error.behind).unwrap_or_default();
     behind.extend(own_result.err().map(|missing| LaggingNode {
-        node: reader.load().registry.node_label(own.node),
+        node: reader.load().cluster_store.node_label(own.node),
         reason: missing.to_string(),
     }));
     behind.sort_by_key(|behind| behind.node.number);
@@ -180,9 +180,13 @@ pub async fn run(
 
 /// A node that has died after its answer may never gossip the version that it reported. Its entries of the cluster store
 /// are still required.
-fn without_dead_nodes(snapshot: &Snapshot, own: NodeNumber, required: &[NodeVersions]) -> Vec<NodeVersions> {
+fn without_dead_nodes(
+    cluster_view: &ClusterView,
+    own: NodeNumber,
+    required: &[NodeVersions],
+) -> Vec<NodeVersions> {
     let applied = required.iter().map(|versions| versions.applied).max().unwrap_or_default();
-    let lives = |node| node == own || snapshot.nodes.get(&node).is_some_and(|node| node.alive);
+    let lives = |node| node == own || cluster_view.nodes.get(&node).is_some_and(|node| node.alive);
     let living = required.iter().filter(|versions| lives(versions.node));
     living.map(|versions| NodeVersions { applied, ..*versions }).collect()
 }
@@ -190,7 +194,7 @@ fn without_dead_nodes(snapshot: &Snapshot, own: NodeNumber, required: &[NodeVers
 /// Asks all nodes concurrently. Each is asked until it answers, dies, or the deadline passes.
 /// Returns the answers in the order of the nodes' numbers, without the nodes that died.
 async fn round<T: Send + 'static>(
-    reader: &SnapshotReader,
+    reader: &ClusterViewReader,
     nodes: &[NodeNumber],
     deadline: Instant,
     ask: impl Fn(NodeNumber) -> BoxFuture<'static, Result<T, String>>,
@@ -208,24 +212,24 @@ async fn round<T: Send + 'static>(
     let mut pending: Vec<LaggingNode> = nodes
         .iter()
         .map(|node| LaggingNode {
-            node: reader.load().registry.node_label(*node),
+            node: reader.load().cluster_store.node_label(*node),
             reason: "did not answer".to_owned(),
         })
         .collect();
     let mut answers = Vec::new();
-    let mut snapshots = reader.watch();
+    let mut cluster_views = reader.watch();
     for node in nodes {
         start_query(&mut queries, *node, None);
     }
     loop {
-        let snapshot = reader.load();
-        pending.retain(|behind| snapshot.nodes.get(&behind.node.number).is_some_and(|node| node.alive));
+        let cluster_view = reader.load();
+        pending.retain(|behind| cluster_view.nodes.get(&behind.node.number).is_some_and(|node| node.alive));
         if pending.is_empty() {
             break;
         }
         tokio::select! {
             () = time::sleep_until(deadline) => return Err(BarrierError { behind: pending }),
-            changed = snapshots.changed() => if changed.is_err() {
+            changed = cluster_views.changed() => if changed.is_err() {
                 return Err(BarrierError { behind: pending });
             },
             Some(answered) = queries.join_next() => match answered {

@@ -13,8 +13,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use ring::digest::{SHA256, digest};
+use skein_model::cluster_view::ClusterView;
 use skein_model::machine::MachineConfig;
-use skein_model::snapshot::Snapshot;
 use skein_model::{ConfigHash, NodeNumber, Random};
 use skein_progress as progress;
 use tokio::sync::mpsc;
@@ -23,7 +23,7 @@ use tokio::time::{self, Instant};
 use tokio_util::sync::CancellationToken;
 
 use crate::BoxFuture;
-use crate::published_snapshot::SnapshotReader;
+use crate::published_view::ClusterViewReader;
 use skein_entropy::Entropy;
 
 /// Configurations with their hashes.
@@ -185,7 +185,7 @@ struct MissingConfig {
 #[derive(Debug, Clone)]
 pub struct Outputs {
     /// The task that makes the next cluster view.
-    pub snapshot: mpsc::Sender<(ConfigHash, Arc<MachineConfig>)>,
+    pub cluster_view: mpsc::Sender<(ConfigHash, Arc<MachineConfig>)>,
     /// The cache on disk, which stores the JSON. If the queue is full, the configuration is not
     /// stored and is fetched again after a restart.
     pub cache: mpsc::Sender<(ConfigHash, Bytes)>,
@@ -193,7 +193,7 @@ pub struct Outputs {
 
 /// Requests missing configurations until cancelled.
 pub async fn run(
-    reader: SnapshotReader,
+    reader: ClusterViewReader,
     source: Arc<dyn ConfigSource>,
     outputs: Outputs,
     counters: Arc<ConfigCounters>,
@@ -266,7 +266,7 @@ pub async fn run(
                         state.retry.record_arrival();
                         0
                     } else {
-                        let owner = reader.load().registry.node_label(node);
+                        let owner = reader.load().cluster_store.node_label(node);
                         progress::failed(format_args!("{owner} has not sent a configuration"));
                         state.retry.record_failure(node)
                     };
@@ -275,7 +275,7 @@ pub async fn run(
                 if let Some((config, json)) = config {
                     tokio::select! {
                         () = cancel.cancelled() => return,
-                        sent = outputs.snapshot.send((hash, Arc::new(config))) => if sent.is_err() { return },
+                        sent = outputs.cluster_view.send((hash, Arc::new(config))) => if sent.is_err() { return },
                     }
                     // Configurations must not wait for a slow disk.
                     let _ = outputs.cache.try_send((hash, json));
@@ -286,10 +286,10 @@ pub async fn run(
 }
 
 /// Returns the missing configurations with their owners and whether each owner is alive.
-pub fn missing_by_hash(snapshot: &Snapshot) -> BTreeMap<ConfigHash, Vec<(NodeNumber, bool)>> {
+pub fn missing_by_hash(cluster_view: &ClusterView) -> BTreeMap<ConfigHash, Vec<(NodeNumber, bool)>> {
     let mut missing: BTreeMap<ConfigHash, Vec<(NodeNumber, bool)>> = BTreeMap::new();
-    for (hash, node) in snapshot.missing_configs() {
-        let alive = snapshot.nodes.get(&node).is_some_and(|view| view.alive);
+    for (hash, node) in cluster_view.missing_configs() {
+        let alive = cluster_view.nodes.get(&node).is_some_and(|view| view.alive);
         missing.entry(hash).or_default().push((node, alive));
     }
     missing

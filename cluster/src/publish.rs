@@ -15,16 +15,16 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use skein_model::ConfigHash;
+use skein_model::cluster_view::{Changes, ClusterView, fold};
 use skein_model::facts::Facts;
 use skein_model::machine::MachineConfig;
-use skein_model::snapshot::{Changes, Snapshot, fold};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{self, Instant};
 use tokio_util::sync::CancellationToken;
 
 use crate::configs::Configs;
 use crate::gossip::Members;
-use crate::published_snapshot::SnapshotPublisher;
+use crate::published_view::ClusterViewPublisher;
 use skein_clock as clock;
 
 /// The minimum time between two folds.
@@ -50,7 +50,7 @@ pub struct Inputs {
     /// The members that gossip knows.
     pub members: watch::Receiver<Members>,
     /// The cluster store's facts and the index of the last applied entry.
-    pub registry: watch::Receiver<(u64, Arc<Facts>)>,
+    pub cluster_store: watch::Receiver<(u64, Arc<Facts>)>,
     /// Configurations from the last run, from the cache on disk.
     pub cached_configs: Configs,
     /// Configurations fetched by [`crate::configs::run`].
@@ -96,7 +96,7 @@ impl PublishStatus {
     }
 }
 
-type Fold = fn(&Snapshot, Changes) -> Snapshot;
+type Fold = fn(&ClusterView, Changes) -> ClusterView;
 
 /// Publishes the current state before it returns. The returned future publishes a cluster view for each
 /// batch of changes until it is cancelled.
@@ -105,17 +105,17 @@ type Fold = fn(&Snapshot, Changes) -> Snapshot;
 /// restarted node does not report them as unknown.
 pub fn run(
     inputs: Inputs,
-    publisher: SnapshotPublisher,
+    publisher: ClusterViewPublisher,
     status: Arc<PublishStatus>,
     cancel: CancellationToken,
 ) -> impl Future<Output = ()> + Send {
-    SnapshotBuilder::new(status).run(inputs, publisher, cancel)
+    ClusterViewBuilder::new(status).run(inputs, publisher, cancel)
 }
 
 /// Makes the next cluster view from the last one and new changes. It has no timers and tasks; [`run`]
 /// adds them.
-pub struct SnapshotBuilder {
-    last: Snapshot,
+pub struct ClusterViewBuilder {
+    last: ClusterView,
     /// The members at the last step. A member whose change was left out is here, too, so the change is not
     /// tried again.
     folded: Members,
@@ -125,29 +125,29 @@ pub struct SnapshotBuilder {
     status: Arc<PublishStatus>,
 }
 
-impl std::fmt::Debug for SnapshotBuilder {
+impl std::fmt::Debug for ClusterViewBuilder {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("SnapshotBuilder").field("last", &self.last.version).finish_non_exhaustive()
     }
 }
 
-impl SnapshotBuilder {
+impl ClusterViewBuilder {
     /// Starts with an empty cluster view.
     pub fn new(status: Arc<PublishStatus>) -> Self {
-        let last = Snapshot::default();
+        let last = ClusterView::default();
         let folded = Members::new();
         Self { last, folded, fold, spare: SPARE_CONFIGS, status }
     }
 
     /// Returns the last cluster view.
-    pub fn snapshot(&self) -> &Snapshot {
+    pub fn cluster_view(&self) -> &ClusterView {
         &self.last
     }
 
     fn run(
         mut self,
         mut inputs: Inputs,
-        publisher: SnapshotPublisher,
+        publisher: ClusterViewPublisher,
         cancel: CancellationToken,
     ) -> impl Future<Output = ()> + Send {
         let cached_configs = std::mem::take(&mut inputs.cached_configs);
@@ -161,17 +161,17 @@ impl SnapshotBuilder {
         &mut self,
         inputs: &mut Inputs,
         arrived: Vec<(ConfigHash, Arc<MachineConfig>)>,
-        publisher: &SnapshotPublisher,
+        publisher: &ClusterViewPublisher,
     ) -> bool {
         let members = inputs.members.borrow_and_update().clone();
-        let registry = inputs.registry.borrow_and_update().clone();
+        let cluster_store = inputs.cluster_store.borrow_and_update().clone();
         let before = self.last.version;
         let now_ms = clock::monotonic_ms();
         self.status.fold_began_ms.store(now_ms, Ordering::Relaxed);
         while self.status.is_frozen.load(Ordering::Relaxed) {
             std::thread::sleep(FREEZE_POLL_INTERVAL);
         }
-        let has_changes = self.step(members, registry, arrived, now_ms);
+        let has_changes = self.step(members, cluster_store, arrived, now_ms);
         if self.last.version != before {
             publisher.publish(self.last.clone());
         }
@@ -179,15 +179,20 @@ impl SnapshotBuilder {
         has_changes
     }
 
-    async fn follow(mut self, mut inputs: Inputs, publisher: SnapshotPublisher, cancel: CancellationToken) {
+    async fn follow(
+        mut self,
+        mut inputs: Inputs,
+        publisher: ClusterViewPublisher,
+        cancel: CancellationToken,
+    ) {
         let mut members_open = true;
-        let mut registry_open = true;
+        let mut cluster_store_open = true;
         let mut configs_open = true;
         let mut arrived = Vec::new();
         let mut next_fold = Instant::now();
         let mut fold_due = false;
         loop {
-            let Inputs { members, registry, configs, .. } = &mut inputs;
+            let Inputs { members, cluster_store, configs, .. } = &mut inputs;
             tokio::select! {
                 () = cancel.cancelled() => return,
                 () = time::sleep_until(next_fold), if fold_due => {
@@ -200,8 +205,8 @@ impl SnapshotBuilder {
                     members_open = changed.is_ok();
                     fold_due = true;
                 }
-                changed = registry.changed(), if registry_open => {
-                    registry_open = changed.is_ok();
+                changed = cluster_store.changed(), if cluster_store_open => {
+                    cluster_store_open = changed.is_ok();
                     fold_due = true;
                 }
                 config = configs.recv(), if configs_open && arrived.len() < MAX_ARRIVED => match config {
@@ -216,23 +221,28 @@ impl SnapshotBuilder {
     }
 
     /// Folds the changes at `now_ms` (milliseconds on this node's monotonic clock) and returns
-    /// whether there were any. [`SnapshotBuilder::snapshot`] then returns the new cluster view, unless all
+    /// whether there were any. [`ClusterViewBuilder::cluster_view`] then returns the new cluster view, unless all
     /// changes were left out.
     pub fn step(
         &mut self,
         members: Members,
-        registry: (u64, Arc<Facts>),
+        cluster_store: (u64, Arc<Facts>),
         configs: Vec<(ConfigHash, Arc<MachineConfig>)>,
         now_ms: u64,
     ) -> bool {
         let known = |number, facts| self.folded.get(number).is_some_and(|known| Arc::ptr_eq(known, facts));
         let nodes = members.iter().filter(|(number, facts)| !known(*number, *facts));
         let nodes: Vec<_> = nodes.map(|(_, facts)| facts.as_ref().clone()).collect();
-        let registry_unchanged =
-            registry.0 == self.last.applied && Arc::ptr_eq(&registry.1, &self.last.registry);
-        let changes = Changes { registry: (!registry_unchanged).then_some(registry), nodes, configs, now_ms };
+        let cluster_store_unchanged =
+            cluster_store.0 == self.last.applied && Arc::ptr_eq(&cluster_store.1, &self.last.cluster_store);
+        let changes = Changes {
+            cluster_store: (!cluster_store_unchanged).then_some(cluster_store),
+            nodes,
+            configs,
+            now_ms,
+        };
         self.folded = members;
-        if changes.registry.is_none() && changes.nodes.is_empty() && changes.configs.is_empty() {
+        if changes.cluster_store.is_none() && changes.nodes.is_empty() && changes.configs.is_empty() {
             return false;
         }
         let before = self.last.version;
@@ -267,9 +277,9 @@ impl SnapshotBuilder {
 
 /// Splits the changes into single changes, each with a description for the log.
 fn one_by_one(changes: Changes) -> Vec<(String, Changes)> {
-    let Changes { registry, nodes, configs, now_ms } = changes;
-    let registry = registry.map(|(applied, state)| {
-        let change = Changes { registry: Some((applied, state)), now_ms, ..Changes::default() };
+    let Changes { cluster_store, nodes, configs, now_ms } = changes;
+    let cluster_store = cluster_store.map(|(applied, state)| {
+        let change = Changes { cluster_store: Some((applied, state)), now_ms, ..Changes::default() };
         (format!("cluster store entry {applied}"), change)
     });
     let nodes = nodes.into_iter().map(|facts| {
@@ -283,19 +293,19 @@ fn one_by_one(changes: Changes) -> Vec<(String, Changes)> {
             Changes { configs: vec![(hash, config)], now_ms, ..Changes::default() },
         )
     });
-    registry.into_iter().chain(nodes).chain(configs).collect()
+    cluster_store.into_iter().chain(nodes).chain(configs).collect()
 }
 
 /// Drops unused configurations once there are more than `spare` of them. A configuration that is
 /// needed again is fetched again.
-fn forget_configs(snapshot: &mut Snapshot, spare: usize) {
-    if snapshot.configs.len() <= spare {
+fn forget_configs(cluster_view: &mut ClusterView, spare: usize) {
+    if cluster_view.configs.len() <= spare {
         return;
     }
-    let machines = snapshot.nodes.values().flat_map(|node| node.machines.values());
+    let machines = cluster_view.nodes.values().flat_map(|node| node.machines.values());
     let used: BTreeSet<ConfigHash> = machines.map(|machine| machine.record.config).collect();
-    if snapshot.configs.len() > used.len() + spare {
-        snapshot.configs = snapshot
+    if cluster_view.configs.len() > used.len() + spare {
+        cluster_view.configs = cluster_view
             .configs
             .iter()
             .filter(|(hash, _)| used.contains(hash))

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use skein_model::snapshot::Snapshot;
+use skein_model::cluster_view::ClusterView;
 use skein_model::wire::NodeVersions;
 use skein_model::{ConfigHash, NodeNumber};
 use tokio::task::JoinSet;
@@ -15,7 +15,7 @@ use tokio::time::{self, Instant};
 
 use crate::BoxFuture;
 use crate::barrier::{BarrierPeers, NotSeen, wait_until_seen};
-use crate::published_snapshot::SnapshotReader;
+use crate::published_view::ClusterViewReader;
 
 /// The pause before a node that did not answer is asked again.
 const PAUSE: Duration = Duration::from_millis(50);
@@ -34,7 +34,7 @@ pub trait StartupPeers: BarrierPeers {
 pub enum Incomplete {
     /// The cluster store does not list this node yet, because the node has just joined.
     #[error("the cluster store has not arrived")]
-    Registry,
+    ClusterStore,
     /// Some node neither answered nor became suspect.
     #[error("some nodes have not reported their versions")]
     Nodes,
@@ -54,12 +54,12 @@ pub enum Incomplete {
 /// [`Incomplete`] at the deadline.
 pub async fn until_complete(
     own: NodeNumber,
-    reader: &SnapshotReader,
+    reader: &ClusterViewReader,
     peers: &Arc<dyn StartupPeers>,
     deadline: Instant,
 ) -> Result<(), Incomplete> {
-    let joined = |snapshot: &Snapshot| snapshot.registry.node(own).is_some().then_some(());
-    until(reader, deadline, joined).await.ok_or(Incomplete::Registry)?;
+    let joined = |cluster_view: &ClusterView| cluster_view.cluster_store.node(own).is_some().then_some(());
+    until(reader, deadline, joined).await.ok_or(Incomplete::ClusterStore)?;
     let mut queried = BTreeSet::from([own]);
     let mut live = BTreeSet::from([own]);
     loop {
@@ -77,26 +77,32 @@ pub async fn until_complete(
     // Configurations that are first named after this point are ignored; otherwise the wait might
     // never end.
     let awaited = missing(&reader.load(), &live);
-    let still_missing = |snapshot: &Snapshot| missing(snapshot, &live).intersection(&awaited).count();
-    let arrived = until(reader, deadline, |snapshot| (still_missing(snapshot) == 0).then_some(())).await;
+    let still_missing =
+        |cluster_view: &ClusterView| missing(cluster_view, &live).intersection(&awaited).count();
+    let arrived =
+        until(reader, deadline, |cluster_view| (still_missing(cluster_view) == 0).then_some(())).await;
     arrived.ok_or_else(|| Incomplete::Configurations(still_missing(&reader.load())))
 }
 
 /// The nodes that are asked for their versions next. In a large cluster, a few nodes tell what the others have, and of
 /// those only the ones with Machines are asked: all pairs of nodes would connect otherwise.
-fn next_to_ask(snapshot: &Snapshot, own: NodeNumber, queried: &BTreeSet<NodeNumber>) -> Vec<NodeNumber> {
+fn next_to_ask(
+    cluster_view: &ClusterView,
+    own: NodeNumber,
+    queried: &BTreeSet<NodeNumber>,
+) -> Vec<NodeNumber> {
     let mut nodes: Vec<_> =
-        snapshot.registry.nodes().filter(|node| !queried.contains(&node.number)).collect();
-    if snapshot.registry.is_large_cluster() && queried.len() == 1 {
-        let region = snapshot.registry.node(own).map(|node| node.region);
+        cluster_view.cluster_store.nodes().filter(|node| !queried.contains(&node.number)).collect();
+    if cluster_view.cluster_store.is_large_cluster() && queried.len() == 1 {
+        let region = cluster_view.cluster_store.node(own).map(|node| node.region);
         nodes.sort_by_key(|node| (Some(node.region) != region, node.number));
         nodes.truncate(WITNESSES);
-    } else if snapshot.registry.is_large_cluster() {
+    } else if cluster_view.cluster_store.is_large_cluster() {
         // A node can be missing although the others know it, if their messages were filled by Machines.
-        let may_lack_nodes =
-            snapshot.nodes.len() == 1 || snapshot.nodes.values().any(|view| !view.machines.is_empty());
+        let may_lack_nodes = cluster_view.nodes.len() == 1
+            || cluster_view.nodes.values().any(|view| !view.machines.is_empty());
         nodes.retain(|node| {
-            snapshot.nodes.get(&node.number).map_or(may_lack_nodes, |view| !view.machines.is_empty())
+            cluster_view.nodes.get(&node.number).map_or(may_lack_nodes, |view| !view.machines.is_empty())
         });
     }
     nodes.into_iter().map(|node| node.number).collect()
@@ -132,16 +138,16 @@ async fn versions(
 }
 
 /// Returns the configurations that Machines of these nodes use and that the cluster view lacks.
-fn missing(snapshot: &Snapshot, nodes: &BTreeSet<NodeNumber>) -> BTreeSet<ConfigHash> {
-    let missing = snapshot.missing_configs().into_iter();
+fn missing(cluster_view: &ClusterView, nodes: &BTreeSet<NodeNumber>) -> BTreeSet<ConfigHash> {
+    let missing = cluster_view.missing_configs().into_iter();
     missing.filter(|(_, node)| nodes.contains(node)).map(|(hash, _)| hash).collect()
 }
 
 /// Returns the first result of `find` for the current or a later cluster view; `None` at the deadline.
 async fn until<T>(
-    reader: &SnapshotReader,
+    reader: &ClusterViewReader,
     deadline: Instant,
-    find: impl Fn(&Snapshot) -> Option<T>,
+    find: impl Fn(&ClusterView) -> Option<T>,
 ) -> Option<T> {
     let mut versions = reader.watch();
     loop {

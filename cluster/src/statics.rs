@@ -17,7 +17,7 @@ use nix::sys::stat::Mode;
 use skein_model::machine::Static;
 
 /// The directories in which the kernel decides by the reader's identity what a file contains.
-const KERNEL_FOLDERS: [&str; 3] = ["dev", "proc", "sys"];
+const KERNEL_DIRECTORIES: [&str; 3] = ["dev", "proc", "sys"];
 
 /// The static files of one run of a Machine.
 #[derive(Debug)]
@@ -67,7 +67,10 @@ impl StaticFiles {
     pub fn open(&self, path: &Path) -> io::Result<Option<File>> {
         let Some(root) = self.root.get() else { return Ok(None) };
         let mut names = path.components().filter(|part| *part != Component::RootDir).peekable();
-        if names.peek().is_some_and(|top| KERNEL_FOLDERS.iter().any(|folder| top.as_os_str() == *folder)) {
+        if names
+            .peek()
+            .is_some_and(|top| KERNEL_DIRECTORIES.iter().any(|directory| top.as_os_str() == *directory))
+        {
             return Ok(None);
         }
         let mut current = root.try_clone()?;
@@ -140,9 +143,9 @@ mod tests {
     fn links_and_files_that_the_machine_cannot_read_are_not_found() {
         let dir = tempfile::tempdir().unwrap();
         let at = |name| dir.path().join(name);
-        for folder in ["open", "closed", "proc"] {
-            fs::create_dir(at(folder)).unwrap();
-            fs::write(at(folder).join("file"), "x").unwrap();
+        for directory in ["open", "closed", "proc"] {
+            fs::create_dir(at(directory)).unwrap();
+            fs::write(at(directory).join("file"), "x").unwrap();
         }
         fs::write(at("private"), "x").unwrap();
         for name in ["private", "closed"] {

@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn presented_secret_has_the_hash_in_the_registry() {
+    fn presented_secret_has_the_hash_in_the_cluster_store() {
         let token = token(vec![]);
         let (id, secret) = token.credentials();
         let request = |secret: &str| JoinRequest {

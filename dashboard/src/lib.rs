@@ -131,9 +131,9 @@ mod tests {
     }
 
     #[test]
-    fn every_file_in_the_folder_is_served() {
-        let folder = std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/page")).unwrap();
-        for entry in folder {
+    fn every_file_in_the_directory_is_served() {
+        let directory = std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/page")).unwrap();
+        for entry in directory {
             let name = entry.unwrap().file_name().into_string().unwrap();
             assert_eq!(response(&name).status(), StatusCode::OK, "{name} is not in FILES");
         }

@@ -5,13 +5,13 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use skein_cluster::published_snapshot;
+use skein_cluster::published_view;
 use skein_dns::answer::NameServer;
 use skein_model::facts::Command;
 use skein_model::record::MachineRecord;
-use skein_model::snapshot::Changes;
-use skein_model::snapshot::Snapshot;
-use skein_model::snapshot::fold;
+use skein_model::cluster_view::Changes;
+use skein_model::cluster_view::ClusterView;
+use skein_model::cluster_view::fold;
 use skein_model::suspicion::Proximity;
 use skein_model::AppId;
 use skein_model::NetworkId;
@@ -41,12 +41,12 @@ fn server() -> Dns {
     let machine = |id: u64, app| Arc::new(MachineRecord { app, number: id as u32, ..testing::record(id) });
     let machines = (1..=200).map(|id| machine(id, AppId(Ulid(u128::from(id % 2 + 1)))));
     let changes = Changes {
-        registry: Some((1, Arc::new(testing::state([app(1, "one", "default"), app(2, "two", "other")])))),
+        cluster_store: Some((1, Arc::new(testing::state([app(1, "one", "default"), app(2, "two", "other")])))),
         nodes: vec![testing::facts(testing::node(1, "iad"), 1, machines)],
         ..Changes::default()
     };
     let servers = vec![NameServer { name: "ns1.localhost".into(), addresses: Vec::new() }];
-    let (_, reader) = published_snapshot::channel(fold(&Snapshot::default(), changes));
+    let (_, reader) = published_view::channel(fold(&ClusterView::default(), changes));
     Dns::new(DnsConfig { servers, ..DnsConfig::default() }, reader, Arc::new(NoLatency))
 }
 

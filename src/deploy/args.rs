@@ -16,7 +16,7 @@ use crate::out;
 #[derive(Debug, Args)]
 pub(crate) struct DeployArgs {
     /// The app's directory, at which the other paths begin [default: the current one]
-    folder: Option<PathBuf>,
+    directory: Option<PathBuf>,
     /// The configuration, or its directory [default: fly.toml]
     #[arg(short, long)]
     config: Option<PathBuf>,
@@ -141,7 +141,7 @@ pub(crate) struct Deploy {
     /// Whether `FLY_APP` applies.
     pub reads_environment: bool,
     /// The app's directory, if it is not the current one.
-    pub folder: Option<PathBuf>,
+    pub directory: Option<PathBuf>,
     /// Secrets that are set before the release command runs.
     pub secrets: std::collections::BTreeMap<String, String>,
 }
@@ -165,7 +165,7 @@ impl Deploy {
             is_dry_run: false,
             primary_region: None,
             reads_environment: false,
-            folder: None,
+            directory: None,
             secrets: Default::default(),
         }
     }
@@ -176,7 +176,7 @@ impl TryFrom<DeployArgs> for Deploy {
 
     fn try_from(args: DeployArgs) -> anyhow::Result<Self> {
         let DeployArgs {
-            folder,
+            directory,
             config,
             app,
             org,
@@ -199,14 +199,14 @@ impl TryFrom<DeployArgs> for Deploy {
         if !unused.is_empty() {
             out::note(&format!("these options have no effect here: {}", unused.join(", ")));
         }
-        let folder = folder.map(|folder| {
-            folder.canonicalize().with_context(|| format!("find the directory {}", folder.display()))
+        let directory = directory.map(|directory| {
+            directory.canonicalize().with_context(|| format!("find the directory {}", directory.display()))
         });
-        let folder = folder.transpose()?;
-        if let Some(file) = folder.as_ref().filter(|folder| !folder.is_dir()) {
+        let directory = directory.transpose()?;
+        if let Some(file) = directory.as_ref().filter(|directory| !directory.is_dir()) {
             bail!("{} is no directory; name a configuration with -c, and a command after --", file.display());
         }
-        let config = find_config(&folder.clone().unwrap_or_default().join(config.unwrap_or_default()));
+        let config = find_config(&directory.clone().unwrap_or_default().join(config.unwrap_or_default()));
         let each = if ha { 2 } else { 1 };
         let placement = match regions.is_empty() {
             true => Placement::Primary(each),
@@ -232,7 +232,7 @@ impl TryFrom<DeployArgs> for Deploy {
             is_dry_run: dry_run,
             primary_region,
             reads_environment: true,
-            folder,
+            directory,
             secrets: Default::default(),
         })
     }

@@ -8,9 +8,9 @@ use fly_toml::AppConfig;
 use skein_api_client::Client;
 use skein_api_types::StatusJson;
 use skein_app_config::stated_guest;
-use skein_machine::APP_FOLDER;
+use skein_machine::APP_DIRECTORY;
 use skein_model::AppName;
-use skein_model::machine::{FOLDER_KEY, ImageRef, Init, MachineConfig, MachineJson};
+use skein_model::machine::{DIRECTORY_KEY, ImageRef, Init, MachineConfig, MachineJson};
 use skein_node::host_id;
 
 use super::args::Deploy;
@@ -32,7 +32,7 @@ pub(super) struct Contents {
     /// The configuration of the release command's Machine.
     pub(super) release: Option<MachineConfig>,
     /// The directory of the commands.
-    folder: PathBuf,
+    directory: PathBuf,
     /// Whether the user could have chosen an image instead of the directory on this host.
     has_choice: bool,
 }
@@ -63,12 +63,12 @@ impl Contents {
             Ok(_) | Err(_) => error,
         })?;
         project.notes.iter().for_each(|note| out::note(note));
-        let folder = project.folder.clone();
+        let directory = project.directory.clone();
         let is_copy = origin == Origin::Copy;
         let metadata =
-            if is_copy && !is_local { BTreeMap::new() } else { environment_in(client, &folder).await? };
-        if is_copy && !metadata.contains_key(FOLDER_KEY) {
-            project.move_to(APP_FOLDER);
+            if is_copy && !is_local { BTreeMap::new() } else { environment_in(client, &directory).await? };
+        if is_copy && !metadata.contains_key(DIRECTORY_KEY) {
+            project.move_to(APP_DIRECTORY);
         }
         let mut configs = plan::configs(sources.file, &project, deploy.external.as_deref())?;
         for (group, config) in configs.iter_mut().filter(|(_, config)| !config.init.exec.is_empty()) {
@@ -97,7 +97,7 @@ impl Contents {
             release
         });
         let has_choice = !is_copy && !project.commands.is_empty() && images::architecture(status).is_ok();
-        Ok(Self { origin, configs, release, folder, has_choice })
+        Ok(Self { origin, configs, release, directory, has_choice })
     }
 
     fn of_image(origin: Origin, sources: Sources<'_>) -> anyhow::Result<Self> {
@@ -124,7 +124,7 @@ impl Contents {
         let release = release.map(|(config, cmd)| {
             release::one_off_config(config, Init { entrypoint, cmd, ..Init::default() })
         });
-        Ok(Self { origin, configs, release, folder: project.folder, has_choice: false })
+        Ok(Self { origin, configs, release, directory: project.directory, has_choice: false })
     }
 
     /// The line that names the other ways to deploy, if one of them may suit the app better.
@@ -154,14 +154,17 @@ impl Contents {
         let image = match self.origin {
             Origin::InPlace => None,
             Origin::Copy => {
-                let ignore =
-                    ignore_file::for_folder(&self.folder, sources.folder, sources.ignore_file().as_deref())?;
-                Some(ReadyImage::pack(self.folder.clone(), ignore).await?)
+                let ignore = ignore_file::for_directory(
+                    &self.directory,
+                    sources.directory,
+                    sources.ignore_file().as_deref(),
+                )?;
+                Some(ReadyImage::pack(self.directory.clone(), ignore).await?)
             }
             Origin::Build => {
                 let build = Build {
                     app: app.to_string(),
-                    context: sources.folder.to_owned(),
+                    context: sources.directory.to_owned(),
                     dockerfile: dockerfile_to_build(sources)?,
                     ignore_file: sources.ignore_file(),
                     target: sources.build_target().map(str::to_owned),
@@ -173,11 +176,11 @@ impl Contents {
             }
             Origin::Image => {
                 let name = sources.file.build.image.as_deref().context("invariant: an image is named")?;
-                let folder = match deploy.image {
-                    Some(_) => deploy.folder.clone().unwrap_or_default(),
+                let directory = match deploy.image {
+                    Some(_) => deploy.directory.clone().unwrap_or_default(),
                     None => sources.beside_config(""),
                 };
-                Some(ReadyImage::named(client, name, &folder).await?)
+                Some(ReadyImage::named(client, name, &directory).await?)
             }
         };
         if self.origin == Origin::Image && options.asks_for_build() {
@@ -256,7 +259,7 @@ fn dockerfile_to_build(sources: Sources<'_>) -> anyhow::Result<PathBuf> {
         (_, None) => {
             bail!(
                 "{} has no Dockerfile to build; --copy sends the directory as it is",
-                sources.folder.display()
+                sources.directory.display()
             )
         }
     }

@@ -241,7 +241,7 @@ impl<'a, 't> Reader<'a, 't> {
         let scopes = [&stage.image.env, &stage.args];
         let Some(text) = self.expander.expand(&destination.value, &scopes)? else { return Ok(()) };
         let destination = resolve(&stage.image.workdir, Path::new(&text));
-        let is_folder = text.ends_with('/') || text == "." || stage.image.created.contains(&destination);
+        let is_directory = text.ends_with('/') || text == "." || stage.image.created.contains(&destination);
         let project = [Copied { in_image: "/".into(), local: self.options.context.to_owned() }];
         let available = match flags.iter().find(|flag| flag.name.value == "from") {
             None => &project[..],
@@ -262,15 +262,15 @@ impl<'a, 't> Reader<'a, 't> {
                     (_, Ok(below)) => (local.clone(), below),
                     _ => continue,
                 };
-                let into_folder = is_folder && below.as_os_str().is_empty() && local.is_file();
-                let below = source.file_name().filter(|_| into_folder).map_or(below, Path::new);
+                let into_directory = is_directory && below.as_os_str().is_empty() && local.is_file();
+                let below = source.file_name().filter(|_| into_directory).map_or(below, Path::new);
                 if local.exists() {
                     copies.push(Copied { in_image: resolve(&destination, below), local });
                 }
             }
             copies.drain(..copies.len().saturating_sub(MAX_COPIES));
         }
-        if is_folder || !copies.iter().any(|copy| copy.in_image == destination && copy.local.is_file()) {
+        if is_directory || !copies.iter().any(|copy| copy.in_image == destination && copy.local.is_file()) {
             stage.image.created.insert(destination);
         }
         Ok(())

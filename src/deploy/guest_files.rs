@@ -45,7 +45,7 @@ pub(super) fn add_statics(configs: &mut Configs, file: &AppConfig, places: &BTre
 pub(super) fn add_files(configs: &mut Configs, sources: Sources<'_>) -> anyhow::Result<()> {
     let mut all = Vec::new();
     for table in sources.file.tables("files") {
-        let local = text(table, "local_path").map(|path| sources.folder.join(path));
+        let local = text(table, "local_path").map(|path| sources.directory.join(path));
         let content = local.map(|path| {
             let mut bytes = Vec::new();
             let read = std::fs::File::open(&path)

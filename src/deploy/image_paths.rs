@@ -7,7 +7,7 @@ use std::path::{Component, Path, PathBuf};
 use super::dockerfile::{Copied, Image, resolve};
 
 /// The directories at the top of most images. A value such as `/api`, which begins with none of them, is no file.
-const SYSTEM_FOLDERS: [&str; 15] = [
+const SYSTEM_DIRECTORIES: [&str; 15] = [
     "bin", "etc", "go", "home", "lib", "lib64", "mnt", "nix", "opt", "root", "run", "sbin", "srv", "usr",
     "var",
 ];
@@ -18,13 +18,13 @@ pub(super) struct ImagePaths {
     /// The working directory in the image.
     workdir: PathBuf,
     /// The directory in which the app runs.
-    pub(super) folder: PathBuf,
+    pub(super) directory: PathBuf,
     /// The latest first.
     copies: Vec<Copied>,
     /// The directories of `PATH` in the image.
     search_path: Vec<PathBuf>,
     /// The names of the directories at the top of the image.
-    top_folders: BTreeSet<String>,
+    top_directories: BTreeSet<String>,
     /// The places of volumes, which are the same without an image.
     mounts: Vec<PathBuf>,
 }
@@ -45,28 +45,28 @@ impl ImagePaths {
         let search_path = path.split(':').chain(["/usr/local/bin", "/usr/bin", "/bin"]);
         let search_path: Vec<_> =
             search_path.filter(|entry| entry.starts_with('/')).map(PathBuf::from).collect();
-        let own_folders = image.created.iter().chain(&search_path).filter_map(|path| top_folder(path));
-        let top_folders = own_folders.chain(SYSTEM_FOLDERS).map(str::to_owned).collect();
+        let own_directories = image.created.iter().chain(&search_path).filter_map(|path| top_directory(path));
+        let top_directories = own_directories.chain(SYSTEM_DIRECTORIES).map(str::to_owned).collect();
         let mut paths = Self {
             context: context.to_owned(),
             workdir: image.workdir.clone(),
-            folder: context.to_owned(),
+            directory: context.to_owned(),
             copies: image.copies.iter().rev().cloned().collect(),
             search_path,
-            top_folders,
+            top_directories,
             mounts,
         };
         // Several directories can be copied into the working directory. The project's own is the most complete.
-        let folders: Vec<_> = paths.copies_of(&image.workdir).filter(|local| local.is_dir()).collect();
-        if let Some(first) = folders.first().filter(|_| !folders.contains(&paths.context)) {
-            paths.folder.clone_from(first);
+        let directories: Vec<_> = paths.copies_of(&image.workdir).filter(|local| local.is_dir()).collect();
+        if let Some(first) = directories.first().filter(|_| !directories.contains(&paths.context)) {
+            paths.directory.clone_from(first);
         }
         paths
     }
 
     /// Lets the app run in the project's directory instead of the directory that is copied to `WORKDIR`.
     pub(super) fn run_in_project(&mut self) {
-        self.folder.clone_from(&self.context);
+        self.directory.clone_from(&self.context);
     }
 
     /// The files of the project that would be copied to a path of the image, if they exist.
@@ -79,16 +79,16 @@ impl ImagePaths {
     /// Finds an absolute path of the image on this host.
     pub(super) fn place(&self, path: &str) -> Place {
         let path = resolve(Path::new("/"), Path::new(path));
-        let Some(top) = top_folder(&path) else { return Place::Same };
+        let Some(top) = top_directory(&path) else { return Place::Same };
         if self.mounts.iter().any(|mount| path.starts_with(mount)) {
             return Place::Same;
         }
         // What a build makes in the working directory is expected in the same place of the project.
-        let in_workdir = top_folder(&self.workdir).and(path.strip_prefix(&self.workdir).ok());
-        let in_workdir = in_workdir.map(|rest| resolve(&self.folder, rest));
+        let in_workdir = top_directory(&self.workdir).and(path.strip_prefix(&self.workdir).ok());
+        let in_workdir = in_workdir.map(|rest| resolve(&self.directory, rest));
         match self.copies_of(&path).find(|local| local.exists()).or(in_workdir) {
             Some(local) => Place::Project(local),
-            None if path.exists() || !self.top_folders.contains(top) => Place::Same,
+            None if path.exists() || !self.top_directories.contains(top) => Place::Same,
             None => Place::OnlyInImage,
         }
     }
@@ -119,10 +119,12 @@ impl ImagePaths {
         let mut words: Vec<String> = words.iter().map(|word| self.word(word, missing)).collect();
         if let Some(program) = words.first_mut().filter(|program| !program.contains('/')) {
             // The image has the program in its `PATH`; here it can be a file of the project.
-            let in_image: Vec<_> = self.search_path.iter().map(|folder| folder.join(&program)).collect();
+            let in_image: Vec<_> =
+                self.search_path.iter().map(|directory| directory.join(&program)).collect();
             let copied = in_image.iter().flat_map(|path| self.copies_of(path));
             let is_installed = is_in_path(program);
-            let built = Some(self.folder.join(&program)).filter(|path| !is_installed || is_executable(path));
+            let built =
+                Some(self.directory.join(&program)).filter(|path| !is_installed || is_executable(path));
             if let Some(local) = copied.chain(built).find(|local| local.is_file()) {
                 *program = self.relative(&local);
             }
@@ -145,7 +147,7 @@ impl ImagePaths {
                 Place::Project(local) => self.relative(local),
                 Place::Same | Place::OnlyInImage => path.to_owned(),
             };
-            if place != Place::Same && !self.folder.join(&local).exists() && is_plain(path) {
+            if place != Place::Same && !self.directory.join(&local).exists() && is_plain(path) {
                 missing.insert(if local == path { local.clone() } else { format!("{path} (here {local})") });
             }
             translated += &local;
@@ -156,7 +158,7 @@ impl ImagePaths {
 
     fn relative(&self, local: &Path) -> String {
         local
-            .strip_prefix(&self.folder)
+            .strip_prefix(&self.directory)
             .map_or_else(|_| local.to_owned(), |rest| Path::new(".").join(rest))
             .display()
             .to_string()
@@ -164,16 +166,16 @@ impl ImagePaths {
 
     /// Whether a program that [`Self::command`] has returned is a path without a file.
     pub(super) fn is_missing(&self, program: &str) -> bool {
-        program.contains('/') && !self.folder.join(program).exists()
+        program.contains('/') && !self.directory.join(program).exists()
     }
 
     /// Whether a program that [`Self::command`] has returned can be started.
     pub(super) fn can_run(&self, program: &str) -> bool {
-        if program.contains('/') { is_executable(&self.folder.join(program)) } else { is_in_path(program) }
+        if program.contains('/') { is_executable(&self.directory.join(program)) } else { is_in_path(program) }
     }
 }
 
-fn top_folder(path: &Path) -> Option<&str> {
+fn top_directory(path: &Path) -> Option<&str> {
     let Component::Normal(name) = path.components().nth(1)? else { return None };
     name.to_str()
 }
@@ -189,5 +191,5 @@ pub(super) fn is_executable(path: &Path) -> bool {
 
 fn is_in_path(program: &str) -> bool {
     let path = std::env::var_os("PATH").unwrap_or_default();
-    std::env::split_paths(&path).any(|folder| is_executable(&folder.join(program)))
+    std::env::split_paths(&path).any(|directory| is_executable(&directory.join(program)))
 }

@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn laptop_runs_in_place_what_it_can_and_servers_keep_their_folders() {
+    fn laptop_runs_in_place_what_it_can_and_servers_keep_their_directories() {
         let command =
             DeployCircumstances { has_commands: true, has_programs: true, ..DeployCircumstances::default() };
         let docker = DeployCircumstances { has_dockerfile: true, ..command };

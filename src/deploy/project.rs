@@ -18,9 +18,9 @@ use super::sources::{DOCKERFILES, Sources};
 use crate::text;
 
 /// Where builders without a Dockerfile put an app.
-const USUAL_FOLDERS: [&str; 2] = ["/app", "/workspace"];
+const USUAL_DIRECTORIES: [&str; 2] = ["/app", "/workspace"];
 /// Variables that describe this host and its user. `ENV` does not replace them.
-const COMPUTER_VARIABLES: [&str; 2] = ["HOME", "PATH"];
+const HOST_VARIABLES: [&str; 2] = ["HOME", "PATH"];
 
 /// What the Machines of a deploy run.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -33,7 +33,7 @@ pub(super) struct Project {
     /// The stop signal, unless the `fly.toml` has one.
     pub(super) stop_signal: Option<String>,
     /// The directory in which the commands run.
-    pub(super) folder: PathBuf,
+    pub(super) directory: PathBuf,
     /// The directories of `[[statics]]` that have another place without the image.
     pub(super) guest_paths: BTreeMap<String, String>,
     /// What the user should know about the choices.
@@ -42,9 +42,9 @@ pub(super) struct Project {
 
 impl Project {
     /// For an app whose server runs already, so that at most its release command runs.
-    pub(super) fn external(Sources { folder, file, .. }: Sources<'_>) -> anyhow::Result<Self> {
+    pub(super) fn external(Sources { directory, file, .. }: Sources<'_>) -> anyhow::Result<Self> {
         let release_command = file.deploy.release_command.as_deref().map(split_words).transpose()?;
-        Ok(Self { release_command, folder: folder.to_owned(), ..Self::default() })
+        Ok(Self { release_command, directory: directory.to_owned(), ..Self::default() })
     }
 
     /// Reads the files of the directory.
@@ -52,7 +52,7 @@ impl Project {
     /// # Errors
     /// When a process group has no command, or a file that is needed can't be read.
     pub(super) fn read(sources: Sources<'_>) -> anyhow::Result<Self> {
-        let Sources { folder, config, file, command: given, .. } = sources;
+        let Sources { directory, config, file, command: given, .. } = sources;
         let mut project = Self::external(sources)?;
         let mut inits = BTreeMap::new();
         for group in file.groups() {
@@ -102,18 +102,19 @@ impl Project {
         let entrypoint = file.experimental.entrypoint.clone();
         project.release_command =
             project.release_command.map(|cmd| combine(Init { entrypoint, cmd, ..Init::default() }));
-        project.folder = folder.to_owned();
+        project.directory = directory.to_owned();
         let place = |path: &str| match docker.as_ref().map(|docker| docker.paths.place(path)) {
-            _ if !path.starts_with('/') => Some(folder.join(path)),
+            _ if !path.starts_with('/') => Some(directory.join(path)),
             Some(Place::Project(local)) => Some(local),
             Some(Place::Same | Place::OnlyInImage) => None,
-            None => USUAL_FOLDERS
+            None => USUAL_DIRECTORIES
                 .iter()
-                .find_map(|top| Some(folder.join(Path::new(path).strip_prefix(top).ok()?))),
+                .find_map(|top| Some(directory.join(Path::new(path).strip_prefix(top).ok()?))),
         };
-        let folders = file.tables("statics").iter().filter_map(|table| table["guest_path"].as_str());
-        project.guest_paths =
-            folders.filter_map(|path| Some((path.to_owned(), place(path)?.display().to_string()))).collect();
+        let directories = file.tables("statics").iter().filter_map(|table| table["guest_path"].as_str());
+        project.guest_paths = directories
+            .filter_map(|path| Some((path.to_owned(), place(path)?.display().to_string())))
+            .collect();
         if let Some(docker) = docker {
             docker.finish(file, &mut project);
         }
@@ -124,16 +125,16 @@ impl Project {
     pub(super) fn has_programs(&self, file: &AppConfig) -> bool {
         let path =
             file.env.get("PATH").map(Into::into).or_else(|| std::env::var_os("PATH")).unwrap_or_default();
-        let folders: Vec<_> = std::env::split_paths(&path).chain(["node_modules/.bin".into()]).collect();
+        let directories: Vec<_> = std::env::split_paths(&path).chain(["node_modules/.bin".into()]).collect();
         self.commands.iter().filter_map(|(group, words)| Some((group, words.first()?))).all(
             |(group, program)| {
                 let is_on_volume =
                     file.mounts(group).iter().any(|mount| Path::new(program).starts_with(&mount.destination));
                 match program.contains('/') {
-                    true => is_on_volume || self.folder.join(program).exists(),
-                    false => {
-                        folders.iter().any(|folder| is_executable(&self.folder.join(folder).join(program)))
-                    }
+                    true => is_on_volume || self.directory.join(program).exists(),
+                    false => directories
+                        .iter()
+                        .any(|directory| is_executable(&self.directory.join(directory).join(program))),
                 }
             },
         )
@@ -141,8 +142,8 @@ impl Project {
 
     /// Changes the paths into the directory, for a copy that has another place.
     pub(super) fn move_to(&mut self, place: &str) {
-        let Self { commands, release_command, env, guest_paths, folder, .. } = self;
-        let from = folder.display().to_string();
+        let Self { commands, release_command, env, guest_paths, directory, .. } = self;
+        let from = directory.display().to_string();
         let words = commands.values_mut().chain(release_command).flatten();
         for text in words.chain(env.values_mut()).chain(guest_paths.values_mut()) {
             let is_separator =
@@ -165,11 +166,11 @@ fn has_words(init: &Init) -> bool {
 /// Finds the Dockerfile where the platform does: `[build] dockerfile` is relative to the `fly.toml`, and without that
 /// key the file is in the current directory.
 fn find_dockerfile(sources: Sources<'_>, notes: &mut Vec<String>) -> anyhow::Result<Option<(String, Image)>> {
-    let Sources { folder, .. } = sources;
+    let Sources { directory, .. } = sources;
     let options =
-        BuildOptions { context: folder, target: sources.build_target(), args: sources.all_build_args() };
+        BuildOptions { context: directory, target: sources.build_target(), args: sources.all_build_args() };
     let read = |path: &Path| {
-        text::read_file(&folder.join(path))?.map(|text| dockerfile::read(&text, &options)).transpose()
+        text::read_file(&directory.join(path))?.map(|text| dockerfile::read(&text, &options)).transpose()
     };
 
     if let Some(url) = sources.build_setting("dockerfile").filter(|name| name.contains("://")) {
@@ -185,7 +186,7 @@ fn find_dockerfile(sources: Sources<'_>, notes: &mut Vec<String>) -> anyhow::Res
         )));
     }
     let other = sources.beside_config("Dockerfile");
-    let real = |path: &Path| folder.join(path).canonicalize().ok();
+    let real = |path: &Path| directory.join(path).canonicalize().ok();
     if real(&other).is_some_and(|other| Some(other) != real(Path::new("Dockerfile"))) {
         notes.push(format!(
             "warning: {} is not used, because the platform looks in the current directory; name it with \
@@ -208,7 +209,7 @@ fn find_dockerfile(sources: Sources<'_>, notes: &mut Vec<String>) -> anyhow::Res
 
 /// The command of the `Procfile` or of `package.json`, and the name of that file.
 fn other_command(sources: Sources<'_>, notes: &mut Vec<String>) -> anyhow::Result<(String, Vec<String>)> {
-    let read = |name| text::read_file(&sources.folder.join(name)).with_context(|| format!("read {name}"));
+    let read = |name| text::read_file(&sources.directory.join(name)).with_context(|| format!("read {name}"));
     let procfile = read("Procfile")?.unwrap_or_default();
     let types = command::process_types(&procfile);
     let serving = command::serving_type(&types);
@@ -249,9 +250,10 @@ struct Dockerfile {
 }
 
 impl Dockerfile {
-    fn new(name: String, image: Image, Sources { folder, file, .. }: Sources<'_>) -> Self {
+    fn new(name: String, image: Image, Sources { directory, file, .. }: Sources<'_>) -> Self {
         let mounts = file.groups().into_iter().flat_map(|group| file.mounts(group));
-        let paths = ImagePaths::new(&image, folder, mounts.map(|mount| mount.destination.into()).collect());
+        let paths =
+            ImagePaths::new(&image, directory, mounts.map(|mount| mount.destination.into()).collect());
         Self { name, image, paths, missing: BTreeSet::new() }
     }
 
@@ -275,9 +277,9 @@ impl Dockerfile {
         if self.paths.is_missing(program) {
             self.missing.clear();
             let name = &self.name;
-            let folder = self.paths.folder.display();
+            let directory = self.paths.directory.display();
             notes.push(format!(
-                "warning: the command of {name} is left out: there is no {program} (from {folder})"
+                "warning: the command of {name} is left out: there is no {program} (from {directory})"
             ));
             return None;
         }
@@ -321,7 +323,7 @@ impl Dockerfile {
         let Self { name, image, paths, missing } = self;
         let mut left_out = Vec::new();
         for (variable, value) in image.env.iter().filter(|(variable, _)| !file.env.contains_key(*variable)) {
-            let value = value.as_deref().filter(|_| !COMPUTER_VARIABLES.contains(&variable.as_str()));
+            let value = value.as_deref().filter(|_| !HOST_VARIABLES.contains(&variable.as_str()));
             match value.and_then(|value| paths.variable(value)) {
                 Some(value) => drop(project.env.insert(variable.clone(), value)),
                 None => left_out.push(variable.as_str()),
@@ -348,13 +350,13 @@ impl Dockerfile {
             "warning: these paths of the image are not on this host",
             missing.iter().map(String::as_str).collect(),
         );
-        if paths.folder != project.folder {
+        if paths.directory != project.directory {
             notes.push(format!(
                 "the app runs in {}, which {name} copies to its WORKDIR",
-                paths.folder.display()
+                paths.directory.display()
             ));
         }
-        project.folder = paths.folder;
+        project.directory = paths.directory;
         match image.stop_signal.filter(|_| file.kill_signal.is_none()) {
             Some(signal) if skein_machine::signal_number(&signal).is_err() => {
                 notes.push(format!(

@@ -14,7 +14,7 @@ pub(super) const DOCKERFILES: [&str; 2] = ["Dockerfile", "dockerfile"];
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Sources<'a> {
     /// The directory of the app, which is the context of its build.
-    pub(super) folder: &'a Path,
+    pub(super) directory: &'a Path,
     /// The path of the `fly.toml`.
     pub(super) config: &'a Path,
     pub(super) file: &'a AppConfig,
@@ -48,7 +48,7 @@ impl<'a> Sources<'a> {
         let as_written = self.beside_config(name);
         let below = self.beside_config(name.trim_start_matches('/'));
         // Earlier versions took such a path for one of this host.
-        Some(if !self.folder.join(&below).exists() && as_written.is_file() { as_written } else { below })
+        Some(if !self.directory.join(&below).exists() && as_written.is_file() { as_written } else { below })
     }
 
     /// The Dockerfile that `[build]` or an option names, from the app's directory.
@@ -67,16 +67,16 @@ impl<'a> Sources<'a> {
     /// The Dockerfile that the platform would build. One that is named may be missing.
     pub(super) fn dockerfile(self) -> Option<PathBuf> {
         match self.named_dockerfile() {
-            Some(path) => Some(self.folder.join(path)),
-            None => DOCKERFILES.iter().map(|name| self.folder.join(name)).find(|path| path.is_file()),
+            Some(path) => Some(self.directory.join(path)),
+            None => DOCKERFILES.iter().map(|name| self.directory.join(name)).find(|path| path.is_file()),
         }
     }
 
     pub(super) fn ignore_file(self) -> Option<PathBuf> {
         let named = self.file_of_setting("ignorefile").or_else(|| self.build_args.ignorefile.clone());
         named
-            .map(|path| self.folder.join(path))
-            .or_else(|| ignore_file::usual(self.folder, self.dockerfile().as_deref()))
+            .map(|path| self.directory.join(path))
+            .or_else(|| ignore_file::usual(self.directory, self.dockerfile().as_deref()))
     }
 
     pub(super) fn build_target(self) -> Option<&'a str> {
@@ -85,7 +85,7 @@ impl<'a> Sources<'a> {
 
     /// Refuses an option that contradicts `[build]`. flyctl ignores it, and users expect the opposite.
     pub(super) fn check_options(self) -> anyhow::Result<()> {
-        let real = |path: &Path| self.folder.join(path).canonicalize().ok();
+        let real = |path: &Path| self.directory.join(path).canonicalize().ok();
         let is_other_file = |key, option: &Option<PathBuf>| {
             self.file_of_setting(key)
                 .zip(option.as_ref())

@@ -34,8 +34,8 @@ pub(super) fn request(image: String, registry: &str) -> PullImage {
 fn files() -> Vec<PathBuf> {
     let path = |name| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
     let docker = path("DOCKER_CONFIG").or_else(|| Some(path("HOME")?.join(".docker")));
-    let podman = path("XDG_RUNTIME_DIR").map(|folder| folder.join("containers/auth.json"));
-    [path("REGISTRY_AUTH_FILE"), docker.map(|folder| folder.join("config.json")), podman]
+    let podman = path("XDG_RUNTIME_DIR").map(|directory| directory.join("containers/auth.json"));
+    [path("REGISTRY_AUTH_FILE"), docker.map(|directory| directory.join("config.json")), podman]
         .into_iter()
         .flatten()
         .collect()

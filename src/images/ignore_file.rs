@@ -23,13 +23,13 @@ pub(super) fn read_patterns(path: &Path) -> anyhow::Result<String> {
 }
 
 /// What stays out of a packed directory. `file` has the patterns of `context`, which can be a directory above it.
-pub(crate) fn for_folder(folder: &Path, context: &Path, file: Option<&Path>) -> anyhow::Result<Ignore> {
+pub(crate) fn for_directory(directory: &Path, context: &Path, file: Option<&Path>) -> anyhow::Result<Ignore> {
     let read = |file: Option<&Path>| {
         anyhow::Ok(Ignore::parse(&file.map(read_patterns).transpose()?.unwrap_or_default()))
     };
-    match folder.strip_prefix(context) {
+    match directory.strip_prefix(context) {
         Ok(below) if below.components().next().is_some() => {
-            Ok(read(file)?.below(below, read(usual(folder, None).as_deref())?.without_git()))
+            Ok(read(file)?.below(below, read(usual(directory, None).as_deref())?.without_git()))
         }
         Ok(_) | Err(_) => Ok(read(file)?.without_git()),
     }

@@ -51,10 +51,10 @@ pub(crate) fn architecture(status: &StatusJson) -> anyhow::Result<&str> {
 }
 
 impl ReadyImage {
-    /// An image in a registry or on this host. A relative path starts at `folder`.
-    pub(crate) async fn named(client: &Client, name: &str, folder: &Path) -> anyhow::Result<Self> {
+    /// An image in a registry or on this host. A relative path starts at `directory`.
+    pub(crate) async fn named(client: &Client, name: &str, directory: &Path) -> anyhow::Result<Self> {
         let mut architectures = vec![architecture(&client.status().await?)?.to_owned()];
-        let Some((path, tag)) = local_place(name.trim(), folder) else {
+        let Some((path, tag)) = local_place(name.trim(), directory) else {
             return Ok(Self::InRegistry(name.parse()?));
         };
         for name in client.nodes().await?.into_iter().filter_map(|node| node.build.architecture) {
@@ -86,8 +86,8 @@ impl ReadyImage {
         Ok(Self::Local { parts, _build_outputs: outputs })
     }
 
-    pub(crate) async fn pack(folder: PathBuf, ignore: Ignore) -> anyhow::Result<Self> {
-        out::note(&format!("packing {}", folder.display()));
+    pub(crate) async fn pack(directory: PathBuf, ignore: Ignore) -> anyhow::Result<Self> {
+        out::note(&format!("packing {}", directory.display()));
         let warn = |path: &Path| {
             if is_env_file(path) {
                 out::note(&format!(
@@ -97,7 +97,7 @@ impl ReadyImage {
                 ));
             }
         };
-        let image = spawn_blocking(move || LocalImage::pack(&folder, &ignore, warn)).await??;
+        let image = spawn_blocking(move || LocalImage::pack(&directory, &ignore, warn)).await??;
         Ok(Self::Local { parts: vec![(String::new(), image)], _build_outputs: Vec::new() })
     }
 
@@ -152,15 +152,15 @@ impl ReadyImage {
 }
 
 /// The path and the tag of an image on this host.
-fn local_place(name: &str, folder: &Path) -> Option<(PathBuf, Option<String>)> {
+fn local_place(name: &str, directory: &Path) -> Option<(PathBuf, Option<String>)> {
     let Some(rest) = LOCAL_PREFIXES.iter().find_map(|prefix| name.strip_prefix(prefix)) else {
         let is_archive = ARCHIVE_SUFFIXES.iter().any(|suffix| name.ends_with(suffix)) && !name.contains(':');
-        return is_archive.then(|| (folder.join(name), None));
+        return is_archive.then(|| (directory.join(name), None));
     };
     // The name of a directory can contain a colon too.
-    match rest.split_once(':').filter(|_| !folder.join(rest).exists()) {
-        Some((path, tag)) => Some((folder.join(path), Some(tag.to_owned()).filter(|tag| !tag.is_empty()))),
-        None => Some((folder.join(rest), None)),
+    match rest.split_once(':').filter(|_| !directory.join(rest).exists()) {
+        Some((path, tag)) => Some((directory.join(path), Some(tag.to_owned()).filter(|tag| !tag.is_empty()))),
+        None => Some((directory.join(rest), None)),
     }
 }
 
@@ -169,7 +169,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn prefix_or_suffix_names_an_image_on_this_computer() {
+    fn prefix_or_suffix_names_an_image_on_this_host() {
         let place = |name| local_place(name, Path::new("/shop"));
         assert_eq!(place("oci:out:v1"), Some(("/shop/out".into(), Some("v1".to_owned()))));
         assert_eq!(place("oci:/out:"), Some(("/out".into(), None)));

@@ -136,7 +136,7 @@ pub(super) async fn update(args: UpdateArgs, client: &Client, ctx: &Ctx) -> anyh
     let client = &client.with_timeout(images::TRANSFER_TIMEOUT);
     if let Some(name) = &args.image {
         config.image = ReadyImage::named(client, name, Path::new("")).await?.send(client, &app).await?;
-        config.metadata.remove(skein_model::machine::FOLDER_KEY);
+        config.metadata.remove(skein_model::machine::DIRECTORY_KEY);
     }
     if let Some(words) = args.command.as_deref().map(split_words).transpose()? {
         config.init = match config.init.exec.is_empty() {

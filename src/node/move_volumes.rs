@@ -11,7 +11,7 @@ use skein_api_types::NodeJson;
 use skein_api_types::machines::CreateMachine;
 use skein_api_types::releases::Change;
 use skein_api_types::volumes::{CreateVolume, VolumeJson};
-use skein_model::machine::{FOLDER_KEY, MachineJson, MachineState};
+use skein_model::machine::{DIRECTORY_KEY, MachineJson, MachineState};
 use skein_model::{AppName, MachineId, NodeName};
 
 use crate::{deploy, machines, out, releases};
@@ -111,7 +111,7 @@ impl Move<'_> {
         if let Some(machine) = machine {
             // The operator would vouch for a configuration that the organization may have changed.
             ensure!(
-                machine.user.is_none() && !machine.config.metadata.contains_key(FOLDER_KEY),
+                machine.user.is_none() && !machine.config.metadata.contains_key(DIRECTORY_KEY),
                 "Machine {} uses a directory or a user of its server; fork its volume with `skein volumes fork`, and deploy again",
                 machine.id
             );

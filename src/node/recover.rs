@@ -65,9 +65,9 @@ pub(crate) async fn recover(args: RecoverArgs) -> anyhow::Result<()> {
         return Ok(());
     }
     if args.discard_registry {
-        let registry = offline::DivergedRegistry::open(&data_dir).await?;
-        if args.confirmed.confirm_irreversible(&registry.to_string())? {
-            registry.discard().await?;
+        let cluster_store = offline::DivergedClusterStore::open(&data_dir).await?;
+        if args.confirmed.confirm_irreversible(&cluster_store.to_string())? {
+            cluster_store.discard().await?;
             out::note("start the node now; it is ready once the leader has sent the cluster store");
         }
         return Ok(());

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use skein_node::NodeConfig;
 
-use super::files::{PREVIOUS, entries, exchange_programs, install_program, remove, restore_program, write};
-use super::protocol::{ACME_ROOT, CONFIG, DATA_DIR, LOG, MACHINES_UNIT, PROGRAM, UNIT};
+use super::files::{PREVIOUS, entries, exchange_binaries, install_binary, remove, restore_binary, write};
+use super::protocol::{ACME_ROOT, BINARY, CONFIG, DATA_DIR, LOG, MACHINES_UNIT, UNIT};
 use super::service::{STOP_TIMEOUT, release_ports, start, stop, stop_for_good, until_ready};
 use super::units::{Units, has_systemd, systemctl};
 use crate::local_node::running;
@@ -27,12 +27,12 @@ pub(super) async fn install(config: &str, acme_root: Option<&str>) -> anyhow::Re
     let data_dir = Path::new(DATA_DIR);
     let existed = data_dir.exists();
     let before = entries(data_dir)?;
-    install_program()?;
+    install_binary()?;
     let installing = async {
         stop(data_dir, STOP_TIMEOUT).await?;
         acme_root.map(|pem| write(ACME_ROOT, pem, 0o644)).transpose()?;
         write(CONFIG, config, 0o600)?;
-        Units::of_this_program()?.install()?;
+        Units::of_this_binary()?.install()?;
         start(data_dir).await
     };
     let Err(error) = installing.await else { return remove(PREVIOUS) };
@@ -41,7 +41,7 @@ pub(super) async fn install(config: &str, acme_root: Option<&str>) -> anyhow::Re
         Units::none().install()?;
         entries(data_dir)?.iter().filter(|entry| !before.contains(entry)).try_for_each(remove)?;
         [CONFIG, ACME_ROOT].into_iter().chain((!existed).then_some(DATA_DIR)).try_for_each(remove)?;
-        restore_program()
+        restore_binary()
     };
     Err(match undo() {
         Ok(()) => error.context("the set-up has failed and is undone"),
@@ -55,10 +55,10 @@ pub(super) async fn ensure_started(new_config: Option<&str>) -> anyhow::Result<(
         return until_ready(&data_dir, None).await.map(drop);
     }
     // Skein may have been uninstalled without its data, or the server may have lost its power during the set-up.
-    if !Path::new(PROGRAM).exists() {
-        install_program()?;
+    if !Path::new(BINARY).exists() {
+        install_binary()?;
     }
-    let units = if Path::new(UNIT).exists() { Units::installed()? } else { Units::of_this_program()? };
+    let units = if Path::new(UNIT).exists() { Units::installed()? } else { Units::of_this_binary()? };
     units.install()?;
     stop(&data_dir, STOP_TIMEOUT).await?;
     new_config.map(|config| write(CONFIG, config, 0o600)).transpose()?;
@@ -72,8 +72,8 @@ pub(super) async fn upgrade() -> anyhow::Result<()> {
     // Without a grace period, the node has to stop its Machines first.
     let patience = if hands_over || config.adopt_grace().is_zero() { STOP_TIMEOUT } else { DRAINED_TIMEOUT };
     let earlier_units = Units::installed()?;
-    let new_units = Units::of_this_program()?;
-    install_program()?;
+    let new_units = Units::of_this_binary()?;
+    install_binary()?;
     let upgrading = async {
         new_units.install()?;
         stop(data_dir, patience).await?;
@@ -81,7 +81,7 @@ pub(super) async fn upgrade() -> anyhow::Result<()> {
     };
     let Err(error) = upgrading.await else { return remove(PREVIOUS) };
     let switch_to = async |units: &Units| {
-        exchange_programs()?;
+        exchange_binaries()?;
         units.install()?;
         if !hands_over {
             release_ports(data_dir)?;
@@ -95,7 +95,7 @@ pub(super) async fn upgrade() -> anyhow::Result<()> {
             format!("runs at a second attempt, since the earlier one no longer does ({earlier:#})")
         }
         Err(earlier) => {
-            exchange_programs()?;
+            exchange_binaries()?;
             earlier_units.install()?;
             has_systemd().then(|| systemctl(&["start", "skein", "--no-block"])).transpose()?;
             format!("so has the earlier one, which is installed again ({earlier:#})")
@@ -110,7 +110,7 @@ pub(super) async fn uninstall(purge: bool) -> anyhow::Result<()> {
     let data_dir = if Path::new(CONFIG).exists() { data_dir()? } else { DATA_DIR.into() };
     stop_for_good(&data_dir).await?;
     Units::none().install()?;
-    [PREVIOUS, PROGRAM].into_iter().try_for_each(remove)?;
+    [PREVIOUS, BINARY].into_iter().try_for_each(remove)?;
     if !purge {
         return Ok(());
     }

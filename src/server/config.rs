@@ -8,7 +8,7 @@ use skein_model::{NodeName, RegionCode};
 use skein_node::NodeConfig;
 use toml::{Table, Value};
 
-use super::program::ProgramArg;
+use super::binary::BinaryArg;
 use super::protocol::{DATA_DIR, HEADING, LOCAL_API_PORT};
 
 pub(super) const DNS_PORT: u16 = 53;
@@ -43,7 +43,7 @@ pub(crate) struct ServerArgs {
     #[arg(long, value_name = "PORT", default_value_t = 51820, value_parser = port())]
     pub(super) wireguard_port: u16,
     #[command(flatten)]
-    pub(super) program: ProgramArg,
+    pub(super) binary: BinaryArg,
     /// Prints what the command would do, and changes nothing
     #[arg(long)]
     pub(super) dry_run: bool,

@@ -138,7 +138,7 @@ fn inspect() -> anyhow::Result<Option<Member>> {
             .then(|| fs::read_to_string(&token))
             .transpose()
             .context("read the operator's token")?,
-        runs_helper_program: service::runs_this_program(&config.data_dir)? && Units::are_current()?,
+        runs_helper_program: service::runs_this_binary(&config.data_dir)? && Units::are_current()?,
         hands_over: changes::hands_over(&config),
         pid: local_node::running(&config.data_dir)?.map(|node| node.pid),
     }))

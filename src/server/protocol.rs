@@ -14,7 +14,7 @@ pub(crate) const HELPER_SUBCOMMAND: &str = "server-helper";
 /// The first line of the helper. The server's shell may print others before it.
 pub(super) const GREETING: &str = "skein server-helper 1";
 
-pub(super) const PROGRAM: &str = "/usr/local/bin/skein";
+pub(super) const BINARY: &str = "/usr/local/bin/skein";
 pub(super) const ACME_ROOT: &str = "/etc/skein/acme-root.pem";
 pub(super) const UNIT: &str = "/etc/systemd/system/skein.service";
 pub(super) const MACHINES_UNIT: &str = "/etc/systemd/system/skein-machines.service";

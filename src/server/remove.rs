@@ -7,9 +7,9 @@ use clap::Args;
 use skein_api_client::Client;
 use skein_model::NodeName;
 
+use super::binary::BinaryArg;
 use super::config;
 use super::drain::{drain_within, undrain_after};
-use super::program::ProgramArg;
 use super::protocol::{CONFIG, DATA_DIR, Member, Request};
 use super::setup::{checks, describe_two_servers};
 use super::ssh::Server;
@@ -36,7 +36,7 @@ pub(crate) struct RemoveArgs {
     #[arg(long, value_name = "NODE", requires = "move_volumes")]
     to: Option<NodeName>,
     #[command(flatten)]
-    program: ProgramArg,
+    binary: BinaryArg,
     #[command(flatten)]
     confirmed: Confirmed,
 }
@@ -84,9 +84,9 @@ pub(super) async fn run(args: RemoveArgs, ctx: &Ctx) -> anyhow::Result<()> {
     let server = Server::survey(destination)
         .await
         .context("a server that is lost is removed with `skein node remove NODE`")?;
-    let program = args.program.read()?;
-    program.check_runs_on(destination, &server.architecture)?;
-    let mut helper = server.helper(Some(&program)).await?;
+    let binary = args.binary.read()?;
+    binary.check_runs_on(destination, &server.architecture)?;
+    let mut helper = server.helper(Some(&binary)).await?;
     let member: Option<Member> = helper.ask(&Request::Inspect).await?;
     let part = part_of(&server, member.as_ref(), ctx).await?;
     let config = member.as_ref().map(|member| config::parse(&member.config)).transpose()?;

@@ -17,7 +17,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::files::remove;
-use super::protocol::{CONFIG, LOG, PROGRAM, UNIT};
+use super::protocol::{BINARY, CONFIG, LOG, UNIT};
 use super::units::{has_systemd, systemctl};
 use crate::local_node::{BOUND, running};
 
@@ -32,7 +32,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const END_POLL_INTERVAL: Duration = Duration::from_millis(5);
 const LOG_LINES: usize = 5;
 
-pub(super) fn runs_this_program(data_dir: &Path) -> anyhow::Result<bool> {
+pub(super) fn runs_this_binary(data_dir: &Path) -> anyhow::Result<bool> {
     let Some(node) = running(data_dir)? else { return Ok(false) };
     Ok(is_same_file(format!("/proc/{}/exe", node.pid), "/proc/self/exe"))
 }
@@ -129,7 +129,7 @@ fn start_process() -> anyhow::Result<Child> {
         .mode(0o600)
         .open(LOG)
         .with_context(|| format!("open {LOG}"))?;
-    let mut command = Command::new(PROGRAM);
+    let mut command = Command::new(BINARY);
     command.args(["node", "run", "--config", CONFIG]).current_dir("/").process_group(0);
     command.env_clear().env("PATH", "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin");
     command
@@ -137,7 +137,7 @@ fn start_process() -> anyhow::Result<Child> {
         .stdout(log.try_clone()?)
         .stderr(log)
         .spawn()
-        .with_context(|| format!("start {PROGRAM}"))
+        .with_context(|| format!("start {BINARY}"))
 }
 
 /// Returns the id of the node's process.

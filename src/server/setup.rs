@@ -20,9 +20,9 @@ use tokio::time::Instant;
 use toml::Table;
 
 use self::acme::AcmeArgs;
+use super::binary::Binary;
 use super::config::{self, Addresses, ServerArgs, any_like};
-use super::program::Program;
-use super::protocol::{ACME_ROOT, CONFIG, DATA_DIR, LOG, MACHINES_UNIT, Member, PROGRAM, Request, UNIT};
+use super::protocol::{ACME_ROOT, BINARY, CONFIG, DATA_DIR, LOG, MACHINES_UNIT, Member, Request, UNIT};
 use super::ssh::{Helper, Server};
 use crate::contexts::Contexts;
 use crate::ctx::Ctx;
@@ -54,7 +54,7 @@ pub(crate) struct InitArgs {
 struct Setup<'a> {
     args: &'a ServerArgs,
     server: Server,
-    program: Program,
+    binary: Binary,
     /// The address at which other nodes reach it.
     address: IpAddr,
     is_name_server: bool,
@@ -63,9 +63,9 @@ struct Setup<'a> {
 impl<'a> Setup<'a> {
     /// `members` are the addresses of the cluster's nodes.
     async fn survey(args: &'a ServerArgs, members: &[SocketAddr]) -> anyhow::Result<Self> {
-        let program = args.program.read()?;
+        let binary = args.binary.read()?;
         let server = Server::survey(&args.destination).await?;
-        program.check_runs_on(&args.destination, &server.architecture)?;
+        binary.check_runs_on(&args.destination, &server.architecture)?;
         let addresses = match args.advertise {
             Some(address) => vec![address],
             None => server.addresses().await?,
@@ -73,7 +73,7 @@ impl<'a> Setup<'a> {
         let address =
             *addresses.iter().find(|ip| check_family(**ip, members).is_ok()).unwrap_or(&addresses[0]);
         check_family(address, members).context("name another address of the server with --advertise IP")?;
-        Ok(Self { args, server, program, address, is_name_server: args.name_server })
+        Ok(Self { args, server, binary, address, is_name_server: args.name_server })
     }
 
     fn print_plan(&self, name: &NodeName, cluster: Table, more: &[String]) -> anyhow::Result<()> {
@@ -88,13 +88,13 @@ impl<'a> Setup<'a> {
         let start = match self.server.has_systemd {
             true => format!("write {UNIT} and {MACHINES_UNIT}, and run `systemctl enable --now skein`"),
             false => format!(
-                "start `{PROGRAM} node run --config {CONFIG}` in the background, since it has no systemd"
+                "start `{BINARY} node run --config {CONFIG}` in the background, since it has no systemd"
             ),
         };
         let steps = [
             "check that it belongs to no other cluster, and its namespaces, ports, clock and network"
                 .to_owned(),
-            format!("copy {} to {PROGRAM}", self.program.path.display()),
+            format!("copy {} to {BINARY}", self.binary.path.display()),
             format!("write {CONFIG}:\n     {}", config.join("\n     ")),
             start,
             "wait until the node is ready".to_owned(),
@@ -162,7 +162,7 @@ impl<'a> Setup<'a> {
         if !self.server.has_systemd {
             out::note(&format!(
                 "{name} runs in the background and writes to {LOG}. The server has no systemd: have its init system run \
-                 `{PROGRAM} node run --config {CONFIG}` at boot and after a failure"
+                 `{BINARY} node run --config {CONFIG}` at boot and after a failure"
             ));
         }
         describe_two_servers(client).await?;
@@ -247,7 +247,7 @@ pub(super) async fn init(args: InitArgs, ctx: &Ctx) -> anyhow::Result<()> {
             &["log in".to_owned(), format!("set up daily backups to {}", store.location)],
         );
     }
-    let mut helper = setup.server.helper(Some(&setup.program)).await?;
+    let mut helper = setup.server.helper(Some(&setup.binary)).await?;
     if let Some(member) = helper.ask::<Option<Member>>(&Request::Inspect).await? {
         let config = config::parse(&member.config)?;
         ensure!(
@@ -283,7 +283,7 @@ pub(crate) async fn log_in(destination: &str, name: Option<String>, ctx: &Ctx) -
     let server = Server::survey(destination).await?;
     ensure!(
         server.installed.is_some(),
-        "{destination} has no {PROGRAM}; log in with a URL, or see `skein server init`"
+        "{destination} has no {BINARY}; log in with a URL, or see `skein server init`"
     );
     log_in_with(&mut server.helper(None).await?, name.or(ctx.context.clone()), ctx).await.map(drop)
 }
@@ -351,7 +351,7 @@ pub(super) async fn add(args: ServerArgs, ctx: &Ctx) -> anyhow::Result<()> {
         return setup.print_plan(&name, cluster_keys(&shared, "…")?, &[]);
     }
     out::announce_target();
-    let mut helper = setup.server.helper(Some(&setup.program)).await?;
+    let mut helper = setup.server.helper(Some(&setup.binary)).await?;
     let name = if let Some(member) = helper.ask::<Option<Member>>(&Request::Inspect).await? {
         checks::membership(&args.destination, &member, &shared)?;
         setup.repeat(&mut helper, &member).await?;

@@ -9,8 +9,8 @@ use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, Split};
 use tokio::process::{ChildStdin, ChildStdout, Command};
 use tokio::task::JoinSet;
 
-use super::program::{Program, REMEDY};
-use super::protocol::{GREETING, HELPER_SUBCOMMAND, PROGRAM, Request};
+use super::binary::{Binary, REMEDY};
+use super::protocol::{BINARY, GREETING, HELPER_SUBCOMMAND, Request};
 use crate::progress::Progress;
 
 /// The oldest Linux that runs images.
@@ -159,13 +159,13 @@ impl Server {
         if self.needs_sudo { "sudo -n " } else { "" }
     }
 
-    /// Starts the helper as root: `program`, or else the one that is installed.
-    pub(super) async fn helper(&self, program: Option<&Program>) -> anyhow::Result<Helper> {
-        let copied = program.filter(|program| self.installed.as_ref() != Some(&program.sha256));
+    /// Starts the helper as root: `binary`, or else the one that is installed.
+    pub(super) async fn helper(&self, binary: Option<&Binary>) -> anyhow::Result<Helper> {
+        let copied = binary.filter(|binary| self.installed.as_ref() != Some(&binary.sha256));
         let script = match copied {
-            None => format!("{PROGRAM} {HELPER_SUBCOMMAND}"),
+            None => format!("{BINARY} {HELPER_SUBCOMMAND}"),
             // The copy is in the directory of its final name: other directories may forbid binaries.
-            Some(Program { bytes, sha256, .. }) => format!(
+            Some(Binary { bytes, sha256, .. }) => format!(
                 "set -e; umask 022; mkdir -p /usr/local/bin; f=/usr/local/bin/.skein.$$; trap \"rm -f $f\" EXIT; trap : HUP PIPE; \
                  head -c {} > $f; echo \"{sha256}  $f\" | LC_ALL=C sha256sum -c >&2; chmod 755 $f; $f {HELPER_SUBCOMMAND}",
                 bytes.len()
@@ -186,7 +186,7 @@ impl Server {
             input: Some(input),
             output,
         };
-        let bytes = copied.map_or(&[][..], |program| &program.bytes);
+        let bytes = copied.map_or(&[][..], |binary| &binary.bytes);
         let mut progress = Progress::default();
         for (index, chunk) in bytes.chunks(UPLOAD_CHUNK).enumerate() {
             progress.show("copying the binary", (index * UPLOAD_CHUNK) as u64, bytes.len() as u64);

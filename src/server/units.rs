@@ -40,7 +40,7 @@ impl Units {
         files.collect::<anyhow::Result<_>>().map(Self)
     }
 
-    pub(super) fn of_this_program() -> anyhow::Result<Self> {
+    pub(super) fn of_this_binary() -> anyhow::Result<Self> {
         let edits = read(EDITS)?.unwrap_or_default() + &edits(&read(UNIT)?.unwrap_or_default());
         Ok(Self(vec![
             (EDITS, (!edits.is_empty()).then_some(edits)),
@@ -55,7 +55,7 @@ impl Units {
     }
 
     pub(super) fn are_current() -> anyhow::Result<bool> {
-        Ok(!has_systemd() || Self::installed()?.0 == Self::of_this_program()?.0)
+        Ok(!has_systemd() || Self::installed()?.0 == Self::of_this_binary()?.0)
     }
 
     /// The node has to be stopped before its unit is removed.

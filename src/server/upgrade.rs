@@ -9,9 +9,9 @@ use skein_api_types::NodeJson;
 use skein_api_types::servers::ServerSettingsJson;
 use skein_model::NodeName;
 
+use super::binary::{Binary, BinaryArg};
 use super::drain::{drain_within, undrain_after};
-use super::program::{Program, ProgramArg};
-use super::protocol::{Member, PROGRAM, Request};
+use super::protocol::{BINARY, Member, Request};
 use super::setup::{checks, until_listed};
 use super::ssh::{Helper, Server};
 use crate::ctx::Ctx;
@@ -26,7 +26,7 @@ pub(crate) struct UpgradeArgs {
     #[arg(value_name = "SERVER")]
     destinations: Vec<String>,
     #[command(flatten)]
-    program: ProgramArg,
+    binary: BinaryArg,
     /// Prints what the command would do, and changes nothing
     #[arg(long)]
     dry_run: bool,
@@ -34,7 +34,7 @@ pub(crate) struct UpgradeArgs {
 
 pub(super) async fn run(args: UpgradeArgs, ctx: &Ctx) -> anyhow::Result<()> {
     let client = ctx.client()?;
-    let program = args.program.read()?;
+    let binary = args.binary.read()?;
     let shared = Client::new(ctx.target()?)?.server_settings().await?;
     let mut nodes = client.nodes().await?;
     ensure!(
@@ -62,17 +62,17 @@ pub(super) async fn run(args: UpgradeArgs, ctx: &Ctx) -> anyhow::Result<()> {
     let mut servers = Vec::new();
     for destination in &destinations {
         let server = Server::survey(destination).await?;
-        program.check_runs_on(destination, &server.architecture)?;
+        binary.check_runs_on(destination, &server.architecture)?;
         ensure!(
             server.installed.is_some(),
-            "{destination} has no {PROGRAM}; upgrade it in the way it was installed"
+            "{destination} has no {BINARY}; upgrade it in the way it was installed"
         );
         servers.push(server);
     }
     let mut upgraded = Vec::new();
     for (index, server) in servers.iter().enumerate() {
         if args.dry_run {
-            let path = program.path.display();
+            let path = binary.path.display();
             let destination = &server.destination;
             out::data(&format!(
                 "{}. copy {path} to {destination}; unless its node runs that, restart it with that and its units, and wait until it is ready",
@@ -87,7 +87,7 @@ pub(super) async fn run(args: UpgradeArgs, ctx: &Ctx) -> anyhow::Result<()> {
                 servers.len() - index - 1
             )
         };
-        upgraded.extend(upgrade(&client, server, &program, &shared).await.with_context(stopped)?);
+        upgraded.extend(upgrade(&client, server, &binary, &shared).await.with_context(stopped)?);
     }
     if ctx.json && !args.dry_run { out::json(&serde_json::json!({ "upgraded": upgraded })) } else { Ok(()) }
 }
@@ -109,11 +109,11 @@ fn check_health(nodes: &[NodeJson]) -> anyhow::Result<()> {
 async fn upgrade(
     client: &Client,
     server: &Server,
-    program: &Program,
+    binary: &Binary,
     shared: &ServerSettingsJson,
 ) -> anyhow::Result<Option<NodeName>> {
     out::announce_target();
-    let mut helper = server.helper(Some(program)).await?;
+    let mut helper = server.helper(Some(binary)).await?;
     let member: Member =
         helper.ask::<Option<_>>(&Request::Inspect).await?.context("the server has no node")?;
     checks::membership(&server.destination, &member, shared)?;

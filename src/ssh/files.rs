@@ -18,8 +18,9 @@ use crate::out;
 pub(super) async fn get(client: &Client, place: &Place, path: &str, local: &Path) -> anyhow::Result<()> {
     let writing = || format!("write {}", local.display());
     ensure!(local.symlink_metadata().is_err(), "{} exists already", local.display());
-    let folder = local.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    let mut file = tempfile::NamedTempFile::new_in(folder).with_context(writing)?;
+    let directory =
+        local.parent().filter(|directory| !directory.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    let mut file = tempfile::NamedTempFile::new_in(directory).with_context(writing)?;
     let size = match open(client, place, Action::Get { path: path.to_owned() }).await? {
         Some(session) => {
             let output = tokio::fs::File::from_std(file.as_file().try_clone().with_context(writing)?);

@@ -181,7 +181,7 @@ fn nodes(cluster: &Cluster) -> Vec<Row> {
     }
     let row = |(number, node): (&NodeNumber, &NodeRow)| {
         let machines = machines.remove(number).unwrap_or_default();
-        let registry = match (&node.trouble, node.leader) {
+        let cluster_store = match (&node.trouble, node.leader) {
             (Some(trouble), _) => Cell::text(single_line(trouble)).with_tone(Tone::Warning),
             (None, true) => Cell::text("leader"),
             (None, false) => Cell::text("follower"),
@@ -193,7 +193,7 @@ fn nodes(cluster: &Cluster) -> Vec<Row> {
             machines.started(),
         ];
         cells.extend(rates(cluster.node_rates(*number)));
-        cells.push(registry);
+        cells.push(cluster_store);
         Row { key: RowKey::Node(*number), cells }
     };
     let mut rows: Vec<Row> = cluster.nodes.iter().map(row).collect();

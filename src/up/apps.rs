@@ -86,13 +86,13 @@ pub(super) async fn deploy(
     }
     for App { name, config, secrets, .. } in apps {
         let config = std::path::absolute(config).context("find the configuration")?;
-        let folder = config.parent().filter(|_| apps.len() > 1).map(Path::to_owned);
+        let directory = config.parent().filter(|_| apps.len() > 1).map(Path::to_owned);
         let flycast = args.flycast;
         let command = command.to_vec();
         let secrets = secrets.clone();
         let deployed = demo::deploy(
             cluster,
-            Deploy { flycast, command, folder, secrets, ..demo::on_each_node(config)? },
+            Deploy { flycast, command, directory, secrets, ..demo::on_each_node(config)? },
         )
         .await;
         if apps.len() > 1 {

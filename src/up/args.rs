@@ -208,7 +208,7 @@ impl ClusterArgs {
             log: None,
             holds_latency: true,
             web_ports: [self.http_port, self.https_port],
-            authority: Some(local_authority::folder(state_root)?),
+            authority: Some(local_authority::directory(state_root)?),
             resume: resumes.then(|| self.given_keys()),
         })
     }

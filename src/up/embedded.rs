@@ -9,7 +9,8 @@ use skein_machine::isolation::choose;
 use skein_model::AppName;
 use skein_model::isolation::IsolationChoice;
 use skein_testbed::{
-    AcmeOptions, ClusterName, Front, Home, Latency, LaunchOptions, NodeSpec, Progress, Testbed, TestbedError,
+    AcmeOptions, ApiProxy, ClusterName, Home, Latency, LaunchOptions, NodeSpec, Progress, Testbed,
+    TestbedError,
 };
 
 use super::traced_faults::TracedFaults;
@@ -25,7 +26,7 @@ const NO_RESOLVER: ([u8; 4], u16) = ([127, 0, 0, 1], 9);
 pub(crate) struct EmbeddedCluster {
     testbed: Testbed,
     faults: TracedFaults,
-    _front: Front,
+    _api_proxy: ApiProxy,
 }
 
 /// What to launch.
@@ -86,8 +87,8 @@ impl EmbeddedCluster {
                 Err(error) => return Err(error.into()),
                 Ok(testbed) => {
                     let faults = TracedFaults::new(&testbed, &otlp)?;
-                    let front = Front::serve(&testbed, faults.router())?;
-                    return Ok(Self { testbed, faults, _front: front });
+                    let api_proxy = ApiProxy::serve(&testbed, faults.router())?;
+                    return Ok(Self { testbed, faults, _api_proxy: api_proxy });
                 }
             }
         }

@@ -25,8 +25,8 @@ fn plan(line: &[&str]) -> anyhow::Result<Plan> {
     Plan::new(&Order { options, command, ends_with_parent: false }, &dir)
 }
 
-fn write(folder: &tempfile::TempDir, name: &str, text: &str) -> String {
-    let path = folder.path().join(name);
+fn write(directory: &tempfile::TempDir, name: &str, text: &str) -> String {
+    let path = directory.path().join(name);
     std::fs::write(&path, text).unwrap();
     path.to_str().unwrap().to_owned()
 }
@@ -40,9 +40,9 @@ fn default_is_three_regions() {
 #[test]
 fn invalid_arguments_are_refused_with_the_next_step() {
     let error = |line: &[&str]| format!("{:#}", plan(line).err().unwrap());
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let [one, same, other] = [("a", "shop"), ("b", "shop"), ("c", "api")]
-        .map(|(file, app)| write(&folder, file, &format!("app = {app:?}")));
+        .map(|(file, app)| write(&directory, file, &format!("app = {app:?}")));
     assert!(error(&["-c", &one, "-c", &same]).contains("are both the app shop"));
     assert!(error(&["-c", &one, "-c", &other, "--", "node"]).contains("[processes]"));
     assert!(error(&["-c", &one, "--secrets", "api=.env"]).contains("no file of -c has the app api"));
@@ -67,8 +67,8 @@ fn invalid_arguments_are_refused_with_the_next_step() {
 
 #[test]
 fn primary_region_without_a_node_is_only_a_warning() {
-    let folder = tempfile::tempdir().unwrap();
-    let file = write(&folder, "fly.toml", "app = 'shop'\nprimary_region = 'nrt'");
+    let directory = tempfile::tempdir().unwrap();
+    let file = write(&directory, "fly.toml", "app = 'shop'\nprimary_region = 'nrt'");
     let warning = |regions| {
         let plan = plan(&["-c", &file, "--regions", regions]).unwrap();
         plan.apps[0].warning(&plan.nodes)

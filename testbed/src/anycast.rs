@@ -40,7 +40,7 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// What a proxy represents: a public address and port of an app, as seen from a region.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-struct FrontKey {
+struct AnycastKey {
     app: AppName,
     from: RegionCode,
     public: SocketAddr,
@@ -53,30 +53,30 @@ struct FrontKey {
 /// starting, that flaps, that most other nodes cannot reach, or whose view of the cluster is stale, is tried last. If an edge does
 /// not accept a connection, the next one is tried. Open connections end with their edge.
 #[derive(Debug, Clone)]
-pub(crate) struct Anycast(Arc<RegionFronts>);
+pub(crate) struct Anycast(Arc<AnycastProxies>);
 
 #[derive(Debug)]
-struct RegionFronts {
+struct AnycastProxies {
     testbed: Testbed,
     regions: Regions,
-    fronts: tokio::sync::Mutex<BTreeMap<FrontKey, SocketAddr>>,
+    proxies: tokio::sync::Mutex<BTreeMap<AnycastKey, SocketAddr>>,
     listeners: Mutex<JoinSet<()>>,
     /// The last reports of the nodes about each other, and their time.
     nodes: tokio::sync::Mutex<Option<(Instant, Arc<Vec<NodeJson>>)>>,
     /// The last incarnation of each node that has been ready for clients. A later one lets its clients wait.
     started: Mutex<BTreeMap<NodeName, u64>>,
     /// The addresses on which edges accept the connections of a proxy, by node and incarnation.
-    edge_addresses: Mutex<BTreeMap<(NodeNumber, u64, FrontKey), SocketAddr>>,
+    edge_addresses: Mutex<BTreeMap<(NodeNumber, u64, AnycastKey), SocketAddr>>,
     /// One permit for each connection that can still be opened.
     free_connections: Arc<Semaphore>,
 }
 
 impl Anycast {
     pub(crate) fn new(testbed: Testbed) -> Self {
-        Self(Arc::new(RegionFronts {
+        Self(Arc::new(AnycastProxies {
             testbed,
             regions: Regions::default(),
-            fronts: tokio::sync::Mutex::default(),
+            proxies: tokio::sync::Mutex::default(),
             listeners: Mutex::default(),
             nodes: tokio::sync::Mutex::default(),
             started: Mutex::default(),
@@ -99,16 +99,16 @@ impl Anycast {
     ///
     /// # Errors
     /// If no port can be opened.
-    pub(crate) async fn front(
+    pub(crate) async fn anycast_proxy(
         &self,
         app: &AppName,
         from: RegionCode,
         public: SocketAddr,
     ) -> Result<SocketAddr, TestbedError> {
-        let key = FrontKey { app: app.clone(), from, public };
-        let mut fronts = self.0.fronts.lock().await;
-        if let Some(front) = fronts.get(&key) {
-            return Ok(*front);
+        let key = AnycastKey { app: app.clone(), from, public };
+        let mut proxies = self.0.proxies.lock().await;
+        if let Some(anycast_proxy) = proxies.get(&key) {
+            return Ok(*anycast_proxy);
         }
         let io = TestbedError::io("listen on loopback for the anycast proxy");
         let testbed = &self.0.testbed;
@@ -117,8 +117,8 @@ impl Anycast {
         let words = [testbed.dir().name().as_str(), from.as_str(), app.as_str(), version, &port];
         let listener =
             LocalPort::usual(&words, &format!("{app} from {from}"), testbed.progress()).await.map_err(io)?;
-        let front = listener.ipv4.local_addr().map_err(TestbedError::io("read a proxy's address"))?;
-        fronts.insert(key.clone(), front);
+        let anycast_proxy = listener.ipv4.local_addr().map_err(TestbedError::io("read a proxy's address"))?;
+        proxies.insert(key.clone(), anycast_proxy);
         let shared = Arc::downgrade(&self.0);
         let mut listeners = self.0.listeners.lock().unwrap_or_else(PoisonError::into_inner);
         listeners.spawn(async move {
@@ -154,14 +154,14 @@ impl Anycast {
                 }
             }
         });
-        Ok(front)
+        Ok(anycast_proxy)
     }
 }
 
-impl RegionFronts {
+impl AnycastProxies {
     /// Connects to the first edge that accepts, and sends the PROXY protocol header with the client's
     /// address.
-    async fn open(&self, key: &FrontKey, source: SocketAddr) -> Option<TcpStream> {
+    async fn open(&self, key: &AnycastKey, source: SocketAddr) -> Option<TcpStream> {
         let header =
             proxy_header::write(Version::V2, Some(ProxiedAddresses { source, destination: key.public }));
         for (node, view) in self.edges(key.from).await {
@@ -265,7 +265,7 @@ impl RegionFronts {
     }
 
     /// Connects to an edge's address for connections with a PROXY protocol header.
-    async fn dial(&self, key: &FrontKey, node: NodeNumber, view: &NodeView) -> Option<TcpStream> {
+    async fn dial(&self, key: &AnycastKey, node: NodeNumber, view: &NodeView) -> Option<TcpStream> {
         let edge_key = (node, view.incarnation, key.clone());
         let cached = self.with_edge_addresses(|edges| edges.get(&edge_key).copied());
         let edge = match cached {
@@ -282,7 +282,7 @@ impl RegionFronts {
         tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(edge)).await.ok()?.ok()
     }
 
-    async fn request_edge_address(&self, key: &FrontKey, view: &NodeView) -> Option<SocketAddr> {
+    async fn request_edge_address(&self, key: &AnycastKey, view: &NodeView) -> Option<SocketAddr> {
         let request = EndpointRequest {
             app: key.app.clone(),
             port: key.public.port(),
@@ -299,7 +299,7 @@ impl RegionFronts {
 
     fn with_edge_addresses<T>(
         &self,
-        f: impl FnOnce(&mut BTreeMap<(NodeNumber, u64, FrontKey), SocketAddr>) -> T,
+        f: impl FnOnce(&mut BTreeMap<(NodeNumber, u64, AnycastKey), SocketAddr>) -> T,
     ) -> T {
         f(&mut self.edge_addresses.lock().unwrap_or_else(PoisonError::into_inner))
     }

@@ -69,7 +69,7 @@ pub enum TestbedError {
     #[error(
         "{node} is the only node and would refuse to start with an older cluster store; use a cluster of two or more"
     )]
-    OnlyRegistry { node: NodeName },
+    OnlyClusterStore { node: NodeName },
     /// The operation needs a running node.
     #[error("node {node} is not running; start it with `skein node restart {node}`")]
     NotRunning { node: NodeName },
@@ -109,7 +109,7 @@ impl TestbedError {
             Self::Spec(_) => 400,
             Self::UnknownNode { .. } => 404,
             Self::NotRunning { .. }
-            | Self::OnlyRegistry { .. }
+            | Self::OnlyClusterStore { .. }
             | Self::Lock(_)
             | Self::AlreadyServed
             | Self::Port { .. }

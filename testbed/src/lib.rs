@@ -5,11 +5,11 @@
 //! the node reports its addresses and token, and nothing of the node's internals.
 
 mod anycast;
+mod api_proxy;
 mod copy;
 mod down;
 mod egress;
 mod error;
-mod front;
 mod home;
 mod kept;
 mod launch;
@@ -27,9 +27,9 @@ mod testbed;
 pub mod trace;
 mod trace_routes;
 
+pub use api_proxy::{ApiProxy, refusal};
 pub use down::{DownResult, end, stop};
 pub use error::TestbedError;
-pub use front::{Front, refusal};
 pub use home::{ClusterDir, ClusterName, Home, InvalidName, Lock, LockError, REMOVE_SUBCOMMAND};
 pub use kept::StoppedTestbed;
 pub use launch::{Latency, LaunchOptions};

@@ -136,7 +136,7 @@ impl Testbed {
         self.0.client.at(api).with_timeout(timeout)
     }
 
-    /// Returns the address of the API proxy. It responds while [`crate::Front`] is running.
+    /// Returns the address of the API proxy. It responds while [`crate::ApiProxy`] is running.
     pub fn api_url(&self) -> &str {
         &self.0.api_url
     }
@@ -262,10 +262,10 @@ impl Testbed {
     /// # Errors
     /// As [`Self::restart`]; also if the node is the only one, since it would refuse to start, or if the cluster store takes
     /// no change.
-    pub async fn restore_registry(&self, name: &str) -> Result<(), TestbedError> {
+    pub async fn restore_cluster_store(&self, name: &str) -> Result<(), TestbedError> {
         let node = self.node(name)?;
         if self.0.nodes.len() == 1 {
-            return Err(TestbedError::OnlyRegistry { node: node.spec.name.clone() });
+            return Err(TestbedError::OnlyClusterStore { node: node.spec.name.clone() });
         }
         let _turn = node.restart_lock.lock().await;
         let path = node.dir.join("registry.redb");
@@ -275,14 +275,14 @@ impl Testbed {
         self.resume(name).await?;
         let copy = copy.map_err(TestbedError::io(format!("read {}", path.display())))?;
         tokio::time::sleep(COPY_AGE).await;
-        self.change_registry(node).await?;
+        self.change_cluster_store(node).await?;
         self.end_for_restart(node).await?;
         tokio::fs::write(&path, copy).await.map_err(TestbedError::io(format!("write {}", path.display())))?;
         self.start_again(node).await.map(drop)
     }
 
     /// Makes a change without consequences through `node`: a join token that expires at once.
-    async fn change_registry(&self, node: &Node) -> Result<(), TestbedError> {
+    async fn change_cluster_store(&self, node: &Node) -> Result<(), TestbedError> {
         let request = CreateJoinToken { uses: 1, ttl_seconds: 1 };
         self.call(node, DRAIN_TIMEOUT, |client, _| client.create_join_token(&request).ignore_body()).await
     }

@@ -14,7 +14,7 @@ use skein_api_client::{CallError, Client};
 use skein_api_types::trace::TraceFilter;
 use skein_model::event::TraceKind;
 
-use crate::front::{is_operator, refusal};
+use crate::api_proxy::{is_operator, refusal};
 use crate::otlp::Viewer;
 use crate::testbed::Testbed;
 

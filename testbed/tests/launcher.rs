@@ -12,7 +12,9 @@ use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full};
 use hyper_util::client::legacy;
 use hyper_util::rt::TokioExecutor;
-use skein_testbed::{Front, Home, LaunchOptions, ProcessState, Progress, SpecError, Testbed, TestbedError};
+use skein_testbed::{
+    ApiProxy, Home, LaunchOptions, ProcessState, Progress, SpecError, Testbed, TestbedError,
+};
 
 #[test]
 fn fake_node() {
@@ -127,19 +129,19 @@ async fn launch_without_nodes_is_refused_with_the_permitted_numbers() {
 }
 
 #[tokio::test]
-async fn second_api_front_of_a_testbed_is_refused() {
+async fn second_api_api_proxy_of_a_testbed_is_refused() {
     let dir = tempfile::tempdir().unwrap();
     let testbed = testbed(&dir, "iad").await;
-    let _front = Front::serve(&testbed, Router::new()).unwrap();
-    let error = Front::serve(&testbed, Router::new()).unwrap_err();
+    let _api_proxy = ApiProxy::serve(&testbed, Router::new()).unwrap();
+    let error = ApiProxy::serve(&testbed, Router::new()).unwrap_err();
     assert!(matches!(error, TestbedError::AlreadyServed), "{error}");
 }
 
 #[tokio::test]
-async fn api_front_answers_while_any_node_is_alive() {
+async fn api_api_proxy_answers_while_any_node_is_alive() {
     let dir = tempfile::tempdir().unwrap();
     let testbed = testbed(&dir, "iad,lhr").await;
-    let _front = Front::serve(&testbed, Router::new()).unwrap();
+    let _api_proxy = ApiProxy::serve(&testbed, Router::new()).unwrap();
     assert_eq!(get(&testbed, "/skein/v1/nodes", fake::TOKEN).await.1.as_array().unwrap().len(), 2);
     let body = "x".repeat(1 << 20);
     let echo = Request::post(format!("{}/v1/echo", testbed.api_url()));
@@ -162,7 +164,7 @@ async fn clients_avoid_the_nearest_edge_until_it_has_started() {
     let testbed = testbed(&dir, "iad,lhr").await;
     let refusing = testbed.describe().nodes[1].data_dir.join(fake::REFUSING);
     std::fs::write(&refusing, "").unwrap();
-    let _front = Front::serve(&testbed, Router::new()).unwrap();
+    let _api_proxy = ApiProxy::serve(&testbed, Router::new()).unwrap();
     let edge = async || {
         let request = Request::post(format!("{}/skein/v1/endpoints", testbed.api_url()));
         let body = r#"{"app": "hello", "port": 53, "protocol": "udp", "from": "lhr"}"#;
@@ -180,7 +182,7 @@ async fn clients_avoid_the_nearest_edge_until_it_has_started() {
 async fn dashboard_loads_without_a_token_even_while_no_node_lives() {
     let dir = tempfile::tempdir().unwrap();
     let testbed = testbed(&dir, "iad").await;
-    let _front = Front::serve(&testbed, Router::new()).unwrap();
+    let _api_proxy = ApiProxy::serve(&testbed, Router::new()).unwrap();
     testbed.kill("iad-1").await.unwrap();
     let url = testbed.describe().dashboard.unwrap();
     let (page, token) = url.split_once("#token=").unwrap();
@@ -196,7 +198,7 @@ async fn dashboard_loads_without_a_token_even_while_no_node_lives() {
 async fn testbed_routes_require_the_operators_token() {
     let dir = tempfile::tempdir().unwrap();
     let testbed = testbed(&dir, "iad").await;
-    let _front = Front::serve(&testbed, Router::new()).unwrap();
+    let _api_proxy = ApiProxy::serve(&testbed, Router::new()).unwrap();
     let (status, description) = get(&testbed, "/skein/v1/testbed", fake::TOKEN).await;
     assert_eq!((status, description["name"].as_str()), (200, Some("default")));
     for path in ["/skein/v1/testbed", "/skein/v1/testbed/traces/x", "/skein/v1/testbed/nothing"] {
@@ -247,7 +249,7 @@ async fn running_and_paused_nodes_can_be_restarted() {
 async fn node_restarts_while_another_node_stays_drained() {
     let dir = tempfile::tempdir().unwrap();
     let testbed = testbed(&dir, "iad,lhr").await;
-    let _front = Front::serve(&testbed, Router::new()).unwrap();
+    let _api_proxy = ApiProxy::serve(&testbed, Router::new()).unwrap();
     testbed.drain("lhr-1").await.unwrap();
     testbed.restart("iad-1").await.unwrap();
     let nodes = get(&testbed, "/skein/v1/nodes", fake::TOKEN).await.1;
@@ -261,7 +263,7 @@ async fn node_restarts_while_another_node_stays_drained() {
 async fn shutdown_request_over_the_api_reaches_the_launcher() {
     let dir = tempfile::tempdir().unwrap();
     let testbed = testbed(&dir, "iad").await;
-    let _front = Front::serve(&testbed, Router::new()).unwrap();
+    let _api_proxy = ApiProxy::serve(&testbed, Router::new()).unwrap();
     let down = Request::post(format!("{}/skein/v1/testbed/down", testbed.api_url()));
     let down = down.header("authorization", format!("Bearer {}", fake::TOKEN));
     assert_eq!(exchange(down, "").await.status(), 202);

@@ -15,7 +15,7 @@ use crate::support::{env, skipped};
 /// A copy of the example with its packages, whose Machines share a directory of this test.
 struct Express {
     environment: TestEnvironment,
-    folder: PathBuf,
+    directory: PathBuf,
 }
 
 impl Express {
@@ -23,21 +23,21 @@ impl Express {
     /// The reason why the packages can't be installed.
     fn install() -> Result<Self, String> {
         let environment = TestEnvironment::new();
-        let folder = notebook(environment.path())?;
-        Ok(Self { environment, folder })
+        let directory = notebook(environment.path())?;
+        Ok(Self { environment, directory })
     }
 
     /// Lets replicas confirm notes while the primary is unreachable.
     fn plant_bug(&self) {
         let mut patch = Command::new("git");
-        patch.args(["apply", "notes-anywhere.patch"]).current_dir(&self.folder);
+        patch.args(["apply", "notes-anywhere.patch"]).current_dir(&self.directory);
         run(&mut patch, COMMAND_TIMEOUT).expect_success();
     }
 
     /// The bug shows only after the link has been given up, some 4 s into the partition. On a busy host, the app may
     /// stall for the rest of the example's 8 s.
     fn lengthen_partition(&self) {
-        let path = self.folder.join("virginia-away.toml");
+        let path = self.directory.join("virginia-away.toml");
         let scenario = std::fs::read_to_string(&path).unwrap();
         let longer = scenario
             .replace("for = \"8s\"", "for = \"20s\"")
@@ -48,7 +48,13 @@ impl Express {
 
     fn run_scenario(&self, args: &[&str]) -> CommandResult {
         let mut skein = self.environment.command();
-        skein.current_dir(&self.folder).args(["chaos", "run", "virginia-away.toml", "--config", "fly.toml"]);
+        skein.current_dir(&self.directory).args([
+            "chaos",
+            "run",
+            "virginia-away.toml",
+            "--config",
+            "fly.toml",
+        ]);
         run(skein.args(args).args(["--", "node", "server.js"]), COMMAND_TIMEOUT)
     }
 }
@@ -113,6 +119,6 @@ fn picture_of_a_report_can_be_taken() {
         assert_eq!(overflow, json!(0), "the page fits a window of {width} pixels");
     }
     browser.wait_for("li.broken", "an acknowledged write is never lost");
-    let folder = pictures.unwrap_or_else(|| express.environment.path().to_owned());
-    browser.take_picture(&folder.join("chaos-report.webp"));
+    let directory = pictures.unwrap_or_else(|| express.environment.path().to_owned());
+    browser.take_picture(&directory.join("chaos-report.webp"));
 }

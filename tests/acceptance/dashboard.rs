@@ -22,8 +22,8 @@ pub(crate) fn open(browser: &Browser, cluster: &Cluster) {
 
 /// Takes a picture for the documentation, if `just screenshots` asks for them.
 pub(crate) fn picture(browser: &Browser, name: &str) {
-    if let Some(folder) = env("SKEIN_PICTURES").map(PathBuf::from) {
-        browser.take_picture(&folder.join(format!("{name}.webp")));
+    if let Some(directory) = env("SKEIN_PICTURES").map(PathBuf::from) {
+        browser.take_picture(&directory.join(format!("{name}.webp")));
     }
 }
 
@@ -231,7 +231,7 @@ fn pictures_for_the_documentation_can_be_taken() {
     };
     let discarded = tempfile::tempdir().unwrap();
     let documentation = env("SKEIN_PICTURES").map(PathBuf::from);
-    let folder = documentation.as_deref().unwrap_or(discarded.path());
+    let directory = documentation.as_deref().unwrap_or(discarded.path());
     let cluster = Cluster::up(&["--regions", "iad,lhr,nrt", "--latency", "real", "--trace-sample", "1"]);
     let config = cluster.environment.path().join("fly.toml");
     let shop = "app = \"shop\"\nprimary_region = \"lhr\"\n[build]\nimage = \"skein/hello\"\n[http_service]\n";
@@ -266,7 +266,7 @@ fn pictures_for_the_documentation_can_be_taken() {
                 // The picture then has the traffic, traces and log lines of this time.
                 std::thread::sleep(Duration::from_secs(2));
             }
-            browser.take_picture(&folder.join(format!("{name}.webp")));
+            browser.take_picture(&directory.join(format!("{name}.webp")));
         };
         browser.resize(1_280, 960);
         cut_link_and_send_write(&browser, send_write);

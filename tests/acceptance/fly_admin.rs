@@ -14,13 +14,13 @@ use crate::support::{Cluster, Request, TIMEOUT, eventually, skipped};
 #[test]
 fn fly_admin_manages_apps_and_machines() {
     let cluster = Cluster::up(&["--regions", "iad,lhr", "--no-demo"]);
-    let folder = cluster.environment.path().join("fly-admin");
-    if let Err(reason) = node_project("tests/acceptance/fly-admin", &folder) {
+    let directory = cluster.environment.path().join("fly-admin");
+    if let Err(reason) = node_project("tests/acceptance/fly-admin", &directory) {
         return skipped("fly-admin", &reason);
     }
     let call = |step: &str| -> Value {
         let mut command = Command::new("node");
-        command.args(["check.mjs", step]).current_dir(&folder);
+        command.args(["check.mjs", step]).current_dir(&directory);
         command.env("API_URL", json_string(&cluster.up_output["api"]["url"]));
         command.env("API_TOKEN", json_string(&cluster.up_output["api"]["token"]));
         let out = run(&mut command, Duration::from_secs(120)).expect_success();
@@ -61,5 +61,5 @@ fn fly_admin_manages_apps_and_machines() {
     let destroyed = call("destroy");
     assert_eq!(destroyed["left"], 0, "{destroyed}");
     assert_eq!(destroyed["app"], "404", "{destroyed}");
-    assert!(fs::exists(folder.join("state.json")).unwrap());
+    assert!(fs::exists(directory.join("state.json")).unwrap());
 }

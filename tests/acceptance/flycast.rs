@@ -31,11 +31,11 @@ fn psql_wakes_a_private_database_from_machines_and_over_wireguard() {
         return skipped("private database", "it needs root");
     }
     let cluster = Cluster::up(&["--regions", "iad,lhr", "--isolation", "netns"]);
-    let folder = cluster.environment.path().join("db");
-    fs::create_dir(&folder).unwrap();
-    allow_all_users(&folder);
-    chown(&folder, Some(NOBODY), Some(NOBODY)).unwrap();
-    let data = folder.join("data");
+    let directory = cluster.environment.path().join("db");
+    fs::create_dir(&directory).unwrap();
+    allow_all_users(&directory);
+    chown(&directory, Some(NOBODY), Some(NOBODY)).unwrap();
+    let data = directory.join("data");
     let initdb = initdb.display();
     let server = server.display();
     let data = data.display();
@@ -45,13 +45,16 @@ fn psql_wakes_a_private_database_from_machines_and_over_wireguard() {
          (until pg_isready -q -h localhost; do sleep 0.1; done; exec python3 -m http.server -d $(mktemp -d) 5500) & \
          exec {server} -D {data} -k {data} -c listen_addresses='*'"
     );
-    let config = folder.join("fly.toml");
+    let config = directory.join("fly.toml");
     let toml = "app = \"db\"\nprimary_region = \"lhr\"\n[[services]]\ninternal_port = 5432\nprotocol = \"tcp\"\n\
                 auto_start_machines = true\nauto_stop_machines = \"stop\"\n[[services.ports]]\nport = 5432\n\
                 [[services]]\ninternal_port = 5500\nprotocol = \"tcp\"\n";
     fs::write(&config, toml).unwrap();
     let mut deploy = cluster.environment.command();
-    deploy.current_dir(&folder).args(["--cluster", cluster.name(), "deploy", "--flycast", "-c"]).arg(&config);
+    deploy
+        .current_dir(&directory)
+        .args(["--cluster", cluster.name(), "deploy", "--flycast", "-c"])
+        .arg(&config);
     run(deploy.args(["--", "/bin/sh", "-c", &script]), TIMEOUT * 3).expect_success();
     let database = cluster.machines_in("db", "lhr").remove(0);
 

@@ -34,15 +34,15 @@ fn cookie(reply: &Reply) -> Option<&str> {
 #[test]
 fn replay_responses_of_remix_fly_ruby_and_openstatus_are_followed() {
     let environment = TestEnvironment::new();
-    let folder = match notebook(environment.path()) {
-        Ok(folder) => folder,
+    let directory = match notebook(environment.path()) {
+        Ok(directory) => directory,
         Err(reason) => return skipped("replays of frameworks", &reason),
     };
     let program = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/acceptance/node/frameworks.js");
-    fs::copy(program, folder.join("frameworks.js")).unwrap();
+    fs::copy(program, directory.join("frameworks.js")).unwrap();
 
     let args = ["--regions", "iad,lhr", "--config", "fly.toml"];
-    let cluster = Cluster::up_in_working_dir(environment, &folder, &args, &["node", "frameworks.js"]);
+    let cluster = Cluster::up_in_working_dir(environment, &directory, &args, &["node", "frameworks.js"]);
     let [primary, replica] = ["iad", "lhr"].map(|region| cluster.machines_in("notebook", region)[0].clone());
     let edge = cluster.dedicated_endpoint("notebook", "lhr-1");
     eventually("the replica serves", TIMEOUT, || match Request::get(edge, "/ruby").send() {

@@ -11,7 +11,7 @@ use crate::support::cluster::COMMAND_TIMEOUT;
 use crate::support::images::{Layer, Layout, fly_toml};
 use crate::support::postgres::add_postgres;
 use crate::support::process::{program, run};
-use crate::support::rig::{Computer, Rig};
+use crate::support::rig::{Host, Rig};
 use crate::support::{TIMEOUT, eventually};
 
 const MIRROR: &str = "[registry_mirrors]\n\"docker.io\" = \"http://10.66.0.100:5000\"";
@@ -61,7 +61,7 @@ fn real(name: &str) -> PathBuf {
 }
 
 /// Gives Buildah on the laptop a base image.
-fn add_base(laptop: &Computer, name: &str, layer: Layer, variables: &[&str]) {
+fn add_base(laptop: &Host, name: &str, layer: Layer, variables: &[&str]) {
     let env = [&[PATH], variables].concat();
     Layout::new(laptop.path("/root/base")).add(
         "1",
@@ -76,7 +76,7 @@ fn add_base(laptop: &Computer, name: &str, layer: Layer, variables: &[&str]) {
 }
 
 /// Makes `python:3-slim`, whose `pip` can install these packages.
-pub(crate) fn add_python(laptop: &Computer, packages: &[&str]) {
+pub(crate) fn add_python(laptop: &Host, packages: &[&str]) {
     let venv = python_packages(&["pip"], &laptop.path("/root/venv")).unwrap();
     let mut download = Command::new(&venv);
     download.args(["-m", "pip", "download", "-q", "pip"]).args(packages).arg("-d");
@@ -94,7 +94,7 @@ pub(crate) fn add_python(laptop: &Computer, packages: &[&str]) {
     add_base(laptop, "python:3-slim", layer, &pip);
 }
 
-fn write_django(laptop: &Computer) {
+fn write_django(laptop: &Host) {
     add_python(laptop, &["django==5.2.*", "gunicorn==23.*"]);
     let manage = "import shop, sys, django.core.management as m\nm.execute_from_command_line(sys.argv)";
     let config = fly_toml("django", "[[statics]]\nguest_path = \"/code/static\"\nurl_prefix = \"/static/\"");
@@ -111,7 +111,7 @@ fn write_django(laptop: &Computer) {
     }
 }
 
-fn write_node(laptop: &Computer) {
+fn write_node(laptop: &Host) {
     let node = real("node");
     let npm = real("npm");
     // Debian keeps the modules of npm beside it.
@@ -190,7 +190,7 @@ fn server_that_joins_later_gets_images_without_the_laptop_and_the_registry() {
 
     iad.write("/root/profile", fs::read(laptop.path("/root/profile")).unwrap());
     laptop.power_off();
-    let syd = rig.computer("syd", 40);
+    let syd = rig.host("syd", 40);
     syd.join(&iad.sh("skein node token").expect_success(), MIRROR);
     for app in ["folder", "pulled"] {
         let config = &iad.json(&format!("skein machines list -a {app} --json"))[0]["config"];

@@ -31,16 +31,16 @@ pub(crate) fn node_project(from: &str, to: &Path) -> Result<(), String> {
 /// Copies the notebook of `examples/express` into the directory of a test and installs its packages. Its Machines share
 /// another directory of the test. Returns the directory of the app.
 pub(crate) fn notebook(environment: &Path) -> Result<PathBuf, String> {
-    let folder = environment.join("express");
-    node_project("examples/express", &folder)?;
+    let directory = environment.join("express");
+    node_project("examples/express", &directory)?;
     let data = environment.join("litefs");
     fs::create_dir(&data).unwrap();
     allow_all_users(&data);
-    let config = fs::read_to_string(folder.join("fly.toml")).unwrap();
+    let config = fs::read_to_string(directory.join("fly.toml")).unwrap();
     let own_config = config.replace("/tmp/skein-notebook", data.to_str().unwrap());
     assert_ne!(own_config, config, "fly.toml names the directory that all Machines share");
-    fs::write(folder.join("fly.toml"), own_config).unwrap();
-    Ok(folder)
+    fs::write(directory.join("fly.toml"), own_config).unwrap();
+    Ok(directory)
 }
 
 /// Installs packages from PyPI in a new virtual environment and returns the path of its Python.
@@ -75,5 +75,8 @@ pub(crate) fn python_package(package: &str, module: &str, to: &Path) -> Result<P
     python_packages(&[package], to)?;
     let versions = fs::read_dir(to.join("lib")).unwrap();
     let found = versions.map(|entry| entry.unwrap().path().join("site-packages").join(module));
-    found.into_iter().find(|folder| folder.is_dir()).ok_or(format!("{package} brought no module {module}"))
+    found
+        .into_iter()
+        .find(|directory| directory.is_dir())
+        .ok_or(format!("{package} brought no module {module}"))
 }

@@ -14,13 +14,13 @@ use crate::support::{Cluster, Request, TIMEOUT, eventually, skipped};
 const PYTHON_PACKAGES: &[&str] =
     &["flask==3.1.*", "opentelemetry-distro[otlp]==0.66b1", "opentelemetry-instrumentation-flask==0.66b1"];
 
-fn deploy(cluster: &Cluster, folder: &Path, app: &str, variables: &str, args: &[&str]) {
+fn deploy(cluster: &Cluster, directory: &Path, app: &str, variables: &str, args: &[&str]) {
     let config = format!(
         "app = \"{app}\"\nprimary_region = \"iad\"\n[env]\n{variables}\n[http_service]\ninternal_port = 8080\n"
     );
-    fs::write(folder.join("fly.toml"), config).unwrap();
+    fs::write(directory.join("fly.toml"), config).unwrap();
     let mut command = cluster.environment.command();
-    command.current_dir(folder).args(["--cluster", cluster.name(), "deploy"]).args(args);
+    command.current_dir(directory).args(["--cluster", cluster.name(), "deploy"]).args(args);
     run(&mut command, COMMAND_TIMEOUT).expect_success();
 }
 

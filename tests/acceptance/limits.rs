@@ -61,19 +61,22 @@ fn machine_that_exceeds_its_memory_ends_alone_and_limits_outlast_a_restart() {
     // The processor is emulated. With only a part of a core, the node in it misses its own deadlines.
     run_alone();
     let environment = TestEnvironment::new();
-    let folder = environment.path().join("initramfs");
-    Layout::new(folder.join("image")).add("1", json!({"Cmd": ["true"]}), &[&Layer::busybox().bytes()]);
+    let directory = environment.path().join("initramfs");
+    Layout::new(directory.join("image")).add("1", json!({"Cmd": ["true"]}), &[&Layer::busybox().bytes()]);
     let root = Layer::busybox().libraries_of(SKEIN).program("init", INIT);
-    fs::write(folder.join("root.tar"), root.bytes()).unwrap();
-    fs::write(folder.join("init"), FIRST_INIT).unwrap();
+    fs::write(directory.join("root.tar"), root.bytes()).unwrap();
+    fs::write(directory.join("init"), FIRST_INIT).unwrap();
     let pack = "chmod +x init; cp $(command -v busybox) .; strip -o skein \"$1\"
                 for name in overlay tun; do
                   module=$(find /lib/modules/$0 -name \"$name.ko*\")
                   case $module in *.xz) busybox xzcat $module;; *) cat $module;; esac > $name.ko
                 done
                 find . | busybox cpio -o -H newc > ../initramfs.cpio";
-    run(Command::new("sh").args(["-ec", pack]).arg(&kernel).arg(SKEIN).current_dir(&folder), COMMAND_TIMEOUT)
-        .expect_success();
+    run(
+        Command::new("sh").args(["-ec", pack]).arg(&kernel).arg(SKEIN).current_dir(&directory),
+        COMMAND_TIMEOUT,
+    )
+    .expect_success();
     let mut qemu = Command::new("qemu-system-x86_64");
     qemu.args("-accel tcg -m 1024 -nic none -nographic -no-reboot -initrd initramfs.cpio -kernel".split(' '));
     qemu.arg(format!("/boot/vmlinuz-{}", kernel.display())).args(["-append", "console=ttyS0 quiet panic=-1"]);

@@ -10,12 +10,12 @@ use crate::support::{Cluster, Reply, Request, TIMEOUT, eventually, skipped};
 #[test]
 fn litefs_write_at_a_replica_is_replayed_to_the_primary() {
     let environment = TestEnvironment::new();
-    let folder = match notebook(environment.path()) {
-        Ok(folder) => folder,
+    let directory = match notebook(environment.path()) {
+        Ok(directory) => directory,
         Err(reason) => return skipped("LiteFS", &reason),
     };
     let args = ["--regions", "iad,lhr", "--config", "fly.toml", "--trace-sample", "1"];
-    let cluster = Cluster::up_in_working_dir(environment, &folder, &args, &["node", "server.js"]);
+    let cluster = Cluster::up_in_working_dir(environment, &directory, &args, &["node", "server.js"]);
     let machines = cluster.machines("notebook");
     assert_eq!(machines.len(), 2, "one per node: {machines:?}");
     let primary = cluster.machines_in("notebook", "iad")[0].clone();

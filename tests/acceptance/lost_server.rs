@@ -7,7 +7,7 @@ use crate::support::SetOnDrop;
 use crate::support::cluster::json_string;
 use crate::support::images::fly_toml;
 use crate::support::postgres::add_postgres;
-use crate::support::rig::{BASE_DOMAIN, Computer, Rig};
+use crate::support::rig::{BASE_DOMAIN, Host, Rig};
 
 /// Each transaction of pgbench adds one amount to all four tables.
 const DIFFERENT_SUMS: &str = "select count(*) from (select sum(abalance) from pgbench_accounts union select sum(bbalance) \
@@ -19,12 +19,12 @@ fn in_database(script: &str) -> String {
     )
 }
 
-fn number(laptop: &Computer, sql: &str) -> u64 {
+fn number(laptop: &Host, sql: &str) -> u64 {
     laptop.until(&in_database(&format!("psql -U postgres -qAtc '{sql}' | grep ."))).trim().parse().unwrap()
 }
 
 /// Waits until there are more than `least`.
-fn transactions(laptop: &Computer, least: u64) -> u64 {
+fn transactions(laptop: &Host, least: u64) -> u64 {
     number(laptop, &format!("select count(*) from pgbench_history having count(*) > {least}"))
 }
 
@@ -80,7 +80,7 @@ fn database_under_load_serves_again_on_another_server_while_other_apps_fail_no_r
 }
 
 /// The first server has the backups.
-fn restic_gets_the_same_files(laptop: &Computer, servers: [&Computer; 2], volume: &str) {
+fn restic_gets_the_same_files(laptop: &Host, servers: [&Host; 2], volume: &str) {
     let manual = include_str!("../../docs/guides/backups.md");
     let steps = manual
         .split("```")

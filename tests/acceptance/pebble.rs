@@ -69,19 +69,19 @@ fn forward(client: TcpStream, edge: SocketAddr) {
 }
 
 /// Creates a self-signed certificate for pebble's own HTTPS server.
-fn certify(folder: &Path) {
+fn certify(dir: &Path) {
     let config = "[req]\ndistinguished_name = dn\nx509_extensions = ext\nprompt = no\n[dn]\nCN = pebble\n\
                   [ext]\nsubjectAltName = IP:127.0.0.1\nbasicConstraints = critical, CA:FALSE\n";
-    fs::write(folder.join("openssl.cnf"), config).unwrap();
+    fs::write(dir.join("openssl.cnf"), config).unwrap();
     let mut make = Command::new("openssl");
-    make.current_dir(folder).args(["req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256"]);
+    make.current_dir(dir).args(["req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256"]);
     make.args(["-nodes", "-days", "2", "-config", "openssl.cnf", "-keyout", "key.pem", "-out", "cert.pem"]);
     run(&mut make, TIMEOUT).expect_success();
 }
 
 /// Returns the configuration of unbound: the name servers of the customer's zone and of the cluster's zone,
 /// and no cache.
-fn unbound_config(folder: &Path, port: u16, customer_port: u16, cluster_port: u16) -> String {
+fn unbound_config(dir: &Path, port: u16, customer_port: u16, cluster_port: u16) -> String {
     let zone = |name: &str, port: u16| {
         format!("forward-zone:\n  name: \"{name}\"\n  forward-addr: 127.0.0.1@{port}\n")
     };
@@ -90,7 +90,7 @@ fn unbound_config(folder: &Path, port: u16, customer_port: u16, cluster_port: u1
          interface: 127.0.0.1\n  port: {port}\n  do-ip6: no\n  do-not-query-localhost: no\n  module-config: \"iterator\"\n  \
          cache-max-ttl: 0\n  cache-max-negative-ttl: 0\n  local-zone: \"localhost.\" nodefault\n\
          remote-control:\n  control-enable: no\n{1}{2}",
-        folder.display(),
+        dir.display(),
         zone("example.org.", customer_port),
         zone("localhost.", cluster_port),
     )
@@ -104,7 +104,7 @@ struct AcmeSetup {
     names: SocketAddr,
     servers: Vec<ChildGuard>,
     /// The directory with the servers' configurations.
-    _folder: tempfile::TempDir,
+    _directory: tempfile::TempDir,
 }
 
 impl AcmeSetup {
@@ -114,19 +114,19 @@ impl AcmeSetup {
             skipped("Pebble", "pebble, pebble-challtestsrv, unbound or openssl is not installed");
             return None;
         };
-        let folder = tempfile::tempdir().unwrap();
-        certify(folder.path());
+        let dir = tempfile::tempdir().unwrap();
+        certify(dir.path());
         let [directory, dns, customers, management] =
             [(); 4].map(|()| skein_testing::unused_address().port());
         let address = |port: u16| format!("127.0.0.1:{port}");
-        let log = |name: &str| Stdio::from(File::create(folder.path().join(name)).unwrap());
+        let log = |name: &str| Stdio::from(File::create(dir.path().join(name)).unwrap());
         let mut server = Command::new(names);
         server.args(["-dns01", &address(customers), "-management", &address(management), "-defaultIPv6", ""]);
         server.args(["-http01", "", "-https01", "", "-tlsalpn01", ""]);
         let server = ChildGuard::start(server.stdout(log("names.log")).stderr(log("names.err")));
 
         let url = format!("https://{}/dir", address(directory));
-        let root = folder.path().join("cert.pem");
+        let root = dir.path().join("cert.pem");
         let root = root.to_str().unwrap();
         let cluster = Cluster::up(&[
             "--regions",
@@ -144,12 +144,12 @@ impl AcmeSetup {
         ]);
         let cluster_dns: SocketAddr = json_string(&cluster.node("iad-1")["dns"]).parse().unwrap();
         fs::write(
-            folder.path().join("unbound.conf"),
-            unbound_config(folder.path(), dns, customers, cluster_dns.port()),
+            dir.path().join("unbound.conf"),
+            unbound_config(dir.path(), dns, customers, cluster_dns.port()),
         )
         .unwrap();
         let mut resolver = Command::new(unbound);
-        resolver.current_dir(folder.path()).args(["-d", "-c", "unbound.conf"]);
+        resolver.current_dir(dir.path()).args(["-d", "-c", "unbound.conf"]);
         let resolver = ChildGuard::start(resolver.stdout(log("unbound.log")).stderr(log("unbound.err")));
         eventually("unbound listens", TIMEOUT, || TcpStream::connect(address(dns)).map(drop));
         let edges = |port: &str| -> Vec<SocketAddr> {
@@ -167,15 +167,15 @@ impl AcmeSetup {
             "certificate": "cert.pem", "privateKey": "key.pem", "httpPort": http.port, "tlsPort": tls.port,
             "externalAccountBindingRequired": true, "externalAccountMACKeys": {"customer-7": EXTERNAL_ACCOUNT_KEY},
         }});
-        fs::write(folder.path().join("pebble.json"), config.to_string()).unwrap();
+        fs::write(dir.path().join("pebble.json"), config.to_string()).unwrap();
         let mut authority = Command::new(pebble);
-        authority.current_dir(folder.path()).args(["-config", "pebble.json", "-dnsserver", &address(dns)]);
+        authority.current_dir(dir.path()).args(["-config", "pebble.json", "-dnsserver", &address(dns)]);
         // Disable pebble's random delay before each validation. The rejected nonces stay enabled.
         authority.env("PEBBLE_VA_NOSLEEP", "1").env("PEBBLE_AUTHZREUSE", "0");
         let authority = ChildGuard::start(authority.stdout(log("pebble.log")).stderr(log("pebble.err")));
         eventually("pebble listens", TIMEOUT, || TcpStream::connect(address(directory)).map(drop));
         let names = address(management).parse().unwrap();
-        Some(Self { cluster, http, tls, names, servers: vec![authority, resolver, server], _folder: folder })
+        Some(Self { cluster, http, tls, names, servers: vec![authority, resolver, server], _directory: dir })
     }
 
     /// Changes a record in the customer's zone.

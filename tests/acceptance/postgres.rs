@@ -17,11 +17,11 @@ pub(crate) fn server_program(name: &str) -> Option<PathBuf> {
 }
 
 /// Returns a shell script that creates a database in a directory and serves it on the port from `PORT`.
-fn database_script(folder: &Path, initdb: &Path, postgres: &Path) -> String {
+fn database_script(directory: &Path, initdb: &Path, postgres: &Path) -> String {
     format!(
         "cd {0} && {1} -D data.$$ -U app -A trust --locale=C -E UTF8 --no-sync >initdb.log 2>&1 && \
          exec {2} -D data.$$ -p $PORT -k {0} -c listen_addresses=127.0.0.1 >postgres.log 2>&1",
-        folder.display(),
+        directory.display(),
         initdb.display(),
         postgres.display()
     )
@@ -29,20 +29,20 @@ fn database_script(folder: &Path, initdb: &Path, postgres: &Path) -> String {
 
 /// Deploys the app `pg`, which serves PostgreSQL through the handler `pg_tls`.
 fn deploy_postgres(cluster: &Cluster, initdb: &Path, postgres: &Path) {
-    let folder = cluster.environment.path().join("postgres");
-    fs::create_dir_all(&folder).unwrap();
-    allow_all_users(&folder);
-    let script = database_script(&folder, initdb, postgres);
+    let directory = cluster.environment.path().join("postgres");
+    fs::create_dir_all(&directory).unwrap();
+    allow_all_users(&directory);
+    let script = database_script(&directory, initdb, postgres);
     let config = cluster.environment.path().join("fly.toml");
     let toml = "app = \"pg\"\nprimary_region = \"lhr\"\n[[services]]\ninternal_port = 5432\nprotocol = \"tcp\"\n\
                 [[services.ports]]\nport = 5432\nhandlers = [\"pg_tls\"]\n";
     fs::write(&config, toml).unwrap();
     // PostgreSQL refuses to run as root, and Machines run as the owner of the deployed directory.
     if nix::unistd::geteuid().is_root() {
-        std::os::unix::fs::chown(&folder, Some(65_534), Some(65_534)).unwrap();
+        std::os::unix::fs::chown(&directory, Some(65_534), Some(65_534)).unwrap();
     }
     let mut deploy = cluster.environment.command();
-    deploy.current_dir(&folder).args(["--cluster", cluster.name(), "deploy", "-c"]).arg(&config);
+    deploy.current_dir(&directory).args(["--cluster", cluster.name(), "deploy", "-c"]).arg(&config);
     run(deploy.args(["--", "/bin/sh", "-c", &script]), TIMEOUT * 3).expect_success();
 }
 

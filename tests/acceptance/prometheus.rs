@@ -31,8 +31,8 @@ fn metrics_in(file: &Path) -> BTreeSet<String> {
 }
 
 /// Returns the text of all Rust files in a directory and its subfolders.
-fn source(folder: &Path) -> String {
-    let paths = fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path());
+fn source(directory: &Path) -> String {
+    let paths = fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path());
     let texts = paths.filter_map(|path| match path.is_dir() {
         true => Some(source(&path)),
         false => path.extension().is_some_and(|end| end == "rs").then(|| fs::read_to_string(&path).unwrap()),
@@ -43,7 +43,7 @@ fn source(folder: &Path) -> String {
 #[test]
 fn dashboard_and_alerts_use_only_metrics_that_exist() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let code: String = SOURCES.iter().map(|folder| source(&root.join(folder))).collect();
+    let code: String = SOURCES.iter().map(|directory| source(&root.join(directory))).collect();
     let is_declared = |name: &str| code.contains(&format!("\"{name}\""));
     for file in METRIC_USERS {
         let metrics = metrics_in(&root.join(file));

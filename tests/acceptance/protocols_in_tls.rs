@@ -16,16 +16,16 @@ use crate::support::{Cluster, TIMEOUT, eventually, skipped};
 /// Deploys a server in lhr whose TLS terminates at the edge, on the shared address. Returns the address of
 /// each node's edge for it. `script` runs in the app's own directory.
 fn deploy(cluster: &Cluster, app: &str, port: &str, options: &str, script: &str) -> [SocketAddr; 2] {
-    let folder = cluster.environment.path().join(app);
-    fs::create_dir_all(&folder).unwrap();
-    allow_all_users(&folder);
-    let config = folder.join("fly.toml");
+    let directory = cluster.environment.path().join(app);
+    fs::create_dir_all(&directory).unwrap();
+    allow_all_users(&directory);
+    let config = directory.join("fly.toml");
     let toml = format!(
         "app = \"{app}\"\nprimary_region = \"lhr\"\n[[services]]\ninternal_port = 8080\nprotocol = \"tcp\"\n\
          [[services.ports]]\nport = {port}\nhandlers = [\"tls\"]\n{options}"
     );
     fs::write(&config, toml).unwrap();
-    let script = format!("cd {} && {script}", folder.display());
+    let script = format!("cd {} && {script}", directory.display());
     cluster
         .skein(&["deploy", "-c", config.to_str().unwrap(), "--", "/bin/sh", "-c", &script])
         .expect_success();
@@ -83,12 +83,12 @@ fn mqtt_clients_connect_with_alpn_and_exchange_a_message() {
         return skipped("MQTT", "mosquitto is not installed");
     };
     let cluster = Cluster::up(&["--regions", "iad,lhr", "--no-demo"]);
-    let folder = cluster.environment.path();
-    let python = match install::python_packages(&["paho-mqtt==2.1.0"], &folder.join("venv")) {
+    let directory = cluster.environment.path();
+    let python = match install::python_packages(&["paho-mqtt==2.1.0"], &directory.join("venv")) {
         Ok(python) => python,
         Err(reason) => return skipped("MQTT", &reason),
     };
-    let client = install::python_program("mqtt_client.py", folder);
+    let client = install::python_program("mqtt_client.py", directory);
     let script = format!(
         "printf 'listener %s 127.0.0.1\\nallow_anonymous true\\n' $PORT >conf.$$ && exec {} -c conf.$$",
         server.display()

@@ -40,13 +40,13 @@ frontend in
 "#;
 
 /// Returns a server's command, which inserts the Machine's port into the configuration.
-fn command(folder: &Path, configuration: &str, run: &str) -> Vec<String> {
-    fs::create_dir_all(folder).unwrap();
-    allow_all_users(folder);
-    fs::write(folder.join("template"), configuration).unwrap();
+fn command(directory: &Path, configuration: &str, run: &str) -> Vec<String> {
+    fs::create_dir_all(directory).unwrap();
+    allow_all_users(directory);
+    fs::write(directory.join("template"), configuration).unwrap();
     let script = format!(
         "cd {0} && sed \"s/@PORT@/$PORT/\" template > configuration.$$ && mkdir run.$$ && cd run.$$ && exec {run}",
-        folder.display()
+        directory.display()
     );
     vec!["/bin/sh".into(), "-c".into(), script.replace("@CONF@", "../configuration.$$")]
 }
@@ -68,8 +68,8 @@ fn fetch_addresses(edge: SocketAddr) -> Result<(String, SocketAddr), String> {
 }
 
 /// Returns everything that the Machines of a server have logged.
-fn logged(folder: &Path) -> String {
-    let runs = fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path().join("ends.log"));
+fn logged(directory: &Path) -> String {
+    let runs = fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path().join("ends.log"));
     runs.filter_map(|log| fs::read_to_string(log).ok()).collect()
 }
 
@@ -83,15 +83,15 @@ fn nginx_and_haproxy_receive_the_client_and_destination_addresses() {
         ("nginx", NGINX, format!("{} -e error.log -p $PWD -c $PWD/@CONF@", nginx.display())),
         ("haproxy", HAPROXY, format!("{} -db -f @CONF@ >ends.log", haproxy.display())),
     ] {
-        let folder = cluster.environment.path().join(name);
-        let command = command(&folder, configuration, &run);
+        let directory = cluster.environment.path().join(name);
+        let command = command(&directory, configuration, &run);
         let toml = format!(
             "app = \"{name}\"\nprimary_region = \"lhr\"\n[[services]]\ninternal_port = 8080\nprotocol = \"tcp\"\n\
              [[services.ports]]\nport = 5001\nhandlers = [\"proxy_proto\"]\n\
              [[services.ports]]\nstart_port = 5002\nend_port = 5009\nhandlers = [\"proxy_proto\"]\n\
              proxy_proto_options = {{ version = \"v2\" }}\n"
         );
-        let config = folder.join("fly.toml");
+        let config = directory.join("fly.toml");
         fs::write(&config, toml).unwrap();
         let words: Vec<&str> = command.iter().map(String::as_str).collect();
         let deploy = ["deploy", "-c", config.to_str().unwrap(), "--regions", "lhr", "--"];
@@ -115,7 +115,7 @@ fn nginx_and_haproxy_receive_the_client_and_destination_addresses() {
                     let expected = format!("{source} {} {public} {port}", client.port());
                     assert_eq!(body, expected, "{name}, {node}");
                     eventually("the server logs the addresses", TIMEOUT, || {
-                        let logged = logged(&folder);
+                        let logged = logged(&directory);
                         if logged.contains(&expected) { Ok(()) } else { Err(logged) }
                     });
                 }

@@ -14,7 +14,7 @@ fn writes_are_replayed_to_the_primary_and_reads_outlast_its_region() {
     // Three nodes unpack two images each, within the time of one command.
     run_alone();
     let rig = Rig::new();
-    let laptop = rig.computer("laptop", 100);
+    let laptop = rig.host("laptop", 100);
     let example = Path::new(env!("CARGO_MANIFEST_DIR")).join("examples/replicas");
     for name in "db/fly.toml db/start.sh web/fly.toml web/Dockerfile web/app.py web/requirements.txt primary-away.toml".split(' ') {
         laptop.write(&format!("/home/replicas/{name}"), std::fs::read(example.join(name)).unwrap());

@@ -29,13 +29,13 @@ fn deploy_app_that_logs_markup(cluster: &Cluster) {
 
 /// Clicks the button of the dashboard, and returns the file that the browser has saved.
 fn save_with_the_button(browser: &Browser, cluster: &Cluster) -> String {
-    let folder = tempfile::tempdir().unwrap();
-    let downloads = json!({ "behavior": "allow", "downloadPath": folder.path() });
+    let directory = tempfile::tempdir().unwrap();
+    let downloads = json!({ "behavior": "allow", "downloadPath": directory.path() });
     browser.devtools("Browser.setDownloadBehavior", downloads);
     browser.open(&json_string(&cluster.up_output["dashboard"]));
     browser.click("#save");
     eventually("the browser saves the file", TIMEOUT, || {
-        let mut files = fs::read_dir(folder.path()).unwrap().map(|file| file.unwrap().path());
+        let mut files = fs::read_dir(directory.path()).unwrap().map(|file| file.unwrap().path());
         let file = files.find(|file| file.extension().is_some_and(|name| name == "html"));
         file.and_then(|file| fs::read_to_string(file).ok())
             .filter(|page| page.ends_with("</html>\n"))
@@ -56,8 +56,8 @@ fn colleague_opens_a_snapshot_after_the_cluster_has_ended() {
         Ok(browser) => browser,
         Err(reason) => return skipped("snapshot", &reason),
     };
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("cluster.html");
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("cluster.html");
     let cluster = Cluster::up(&["--regions", "iad,lhr,nrt", "--latency", "real", "--trace-sample", "1"]);
     let edge = cluster.dedicated_endpoint("hello", "nrt-1");
     let id = |reply: crate::support::Reply| reply.header("fly-request-id").unwrap().to_owned();
@@ -115,8 +115,8 @@ fn page_names_the_parts_that_are_missing() {
     });
     let missing = ["a", "b", "c", "d", "e"].map(|app| format!("/v1/apps/{app}/machines"));
     let data = json!({ "taken_ms": 0, "responses": responses, "missing": missing });
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("cluster.html");
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("cluster.html");
     fs::write(&file, skein_dashboard::snapshot(&data.to_string())).unwrap();
     browser.open(&format!("file://{}", file.display()));
     browser.wait_for("#missing", &format!("{} and 2 more", missing[..3].join(", ")));
@@ -128,7 +128,7 @@ fn planted(name: &str) -> String {
 }
 
 /// An app that prints its environment and the headers of a request, as many do.
-fn write_app(folder: &Path) {
+fn write_app(directory: &Path) {
     let [variable, header, query, cookie, check] =
         ["variable", "header", "query", "cookie", "check"].map(planted);
     let config = format!(
@@ -139,21 +139,21 @@ fn write_app(folder: &Path) {
         "env\necho 'GET /?code={query} authorization: Bearer {header}'\necho '{{\"cookie\":\"sid={cookie}\"}}'\n\
          exec {SKEIN} hello\n"
     );
-    fs::write(folder.join("fly.toml"), config).unwrap();
-    fs::write(folder.join("serve.sh"), script).unwrap();
-    allow_all_users(folder);
+    fs::write(directory.join("fly.toml"), config).unwrap();
+    fs::write(directory.join("serve.sh"), script).unwrap();
+    allow_all_users(directory);
 }
 
 #[test]
 fn snapshot_contains_no_secrets() {
     let environment = TestEnvironment::new();
-    let folder = environment.path().join("vault");
-    fs::create_dir(&folder).unwrap();
-    write_app(&folder);
+    let directory = environment.path().join("vault");
+    fs::create_dir(&directory).unwrap();
+    write_app(&directory);
     let args = ["--regions", "iad", "--trace-sample", "1", "--config", "fly.toml"];
     let cluster = Cluster::up_in_working_dir(
         environment,
-        &folder,
+        &directory,
         &[&args[..], &NO_RESOLVER].concat(),
         &["sh", "serve.sh"],
     );
@@ -224,8 +224,8 @@ fn snapshot_that_cannot_be_written_names_the_reason() {
     assert!(exists.contains("--force"), "{exists}");
     cluster.skein(&["snapshot", &file, "--force"]).expect_success();
     let missing = cluster.environment.path().join("missing/page.html");
-    let no_folder = cluster.skein(&["snapshot", missing.to_str().unwrap()]).refused();
-    assert!(no_folder.contains("no directory"), "{no_folder}");
+    let no_directory = cluster.skein(&["snapshot", missing.to_str().unwrap()]).refused();
+    assert!(no_directory.contains("no directory"), "{no_directory}");
 
     let mut wrong_token = cluster.environment.command();
     wrong_token

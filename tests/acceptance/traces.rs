@@ -259,27 +259,29 @@ impl<'a> Nodes<'a> {
 /// Starts `skein node run` with a new configuration file.
 fn node(
     environment: &TestEnvironment,
-    folder: &Path,
+    directory: &Path,
     name: &str,
     region: &str,
     settings: &str,
 ) -> ChildGuard {
-    fs::create_dir(folder).unwrap();
-    let file = folder.join("node.toml");
-    let toml =
-        format!("name = \"{name}\"\nregion = \"{region}\"\ndata_dir = \"{}\"\n{settings}", folder.display());
+    fs::create_dir(directory).unwrap();
+    let file = directory.join("node.toml");
+    let toml = format!(
+        "name = \"{name}\"\nregion = \"{region}\"\ndata_dir = \"{}\"\n{settings}",
+        directory.display()
+    );
     fs::write(&file, toml).unwrap();
-    let log = File::create(folder.join("log.txt")).unwrap();
+    let log = File::create(directory.join("log.txt")).unwrap();
     let mut command = environment.command();
     command.args(["node", "run", "--config"]).arg(file).current_dir("/");
     ChildGuard::start(command.stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log))
 }
 
 /// Waits until a node serves its API, and returns the API's address.
-fn wait_for_api(folder: &Path) -> String {
+fn wait_for_api(directory: &Path) -> String {
     eventually("the node serves its API", TIMEOUT, || {
-        let bound = fs::read_to_string(folder.join("bound.json"));
-        let log = || fs::read_to_string(folder.join("log.txt")).unwrap_or_default();
+        let bound = fs::read_to_string(directory.join("bound.json"));
+        let log = || fs::read_to_string(directory.join("log.txt")).unwrap_or_default();
         let bound: Value = serde_json::from_str(&bound.map_err(|_| log())?).map_err(|_| log())?;
         Ok::<_, String>(json_string(&bound["api"]))
     })

@@ -39,13 +39,13 @@ impl WebSocketClient {
 #[test]
 fn websockets_close_with_1012_when_their_machine_or_edge_stops() {
     let cluster = Cluster::up(&["--regions", "iad,lhr", "--no-demo"]);
-    let folder = cluster.environment.path();
-    let python = match install::python_packages(&["websockets==17.4"], &folder.join("venv")) {
+    let directory = cluster.environment.path();
+    let python = match install::python_packages(&["websockets==17.4"], &directory.join("venv")) {
         Ok(python) => python,
         Err(reason) => return skipped("WebSockets", &reason),
     };
-    let server = install::python_program("ws_machine.py", folder);
-    let client = install::python_program("ws_client.py", folder);
+    let server = install::python_program("ws_machine.py", directory);
+    let client = install::python_program("ws_client.py", directory);
     cluster.skein(&["apps", "create", "talk"]).expect_success();
     let run_args = ["machine", "run", "-a", "talk", "--region", "lhr", "--port", "80:8080/tcp:http", "--"];
     let command = [python.to_str().unwrap(), server.to_str().unwrap()];
@@ -62,7 +62,7 @@ fn websockets_close_with_1012_when_their_machine_or_edge_stops() {
             &python,
             &client,
             edge,
-            folder.join(format!("said-{}", edge.replace(':', "-"))),
+            directory.join(format!("said-{}", edge.replace(':', "-"))),
         )
     });
     clients.iter_mut().for_each(|client| client.wait_for_output("talked"));
@@ -74,7 +74,7 @@ fn websockets_close_with_1012_when_their_machine_or_edge_stops() {
     );
     cluster.skein(&["node", "undrain", "iad-1"]).expect_success();
 
-    let mut new_client = WebSocketClient::start(&python, &client, &edges[0], folder.join("said-again"));
+    let mut new_client = WebSocketClient::start(&python, &client, &edges[0], directory.join("said-again"));
     new_client.wait_for_output("talked");
     let id = cluster.machines_in("talk", "lhr")[0].clone();
     cluster.skein(&["machines", "stop", &id]).expect_success();

@@ -172,12 +172,12 @@ fn anycast_front_routes_to_the_nearest_running_edge() {
 fn public_node_serves_apps_on_their_configured_ports() {
     let cluster = Cluster::up(&["--regions", "iad", "--no-demo"]);
     let token = cluster.skein(&["node", "token"]).expect_success().trim().to_owned();
-    let folder = cluster.environment.path().join("lhr-1");
+    let directory = cluster.environment.path().join("lhr-1");
     let mut node = cluster.environment.command();
     node.args(["node", "run", "--region", "lhr", "--public", "127.0.0.1", "--join", &token, "--data-dir"]);
     let log = fs::File::create(cluster.environment.path().join("lhr-1.log")).unwrap();
     let _node = ChildGuard::start(
-        node.arg(&folder).stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log),
+        node.arg(&directory).stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log),
     );
     // This port was free a moment ago, and no other test binds a fixed port.
     let port = skein_testing::unused_address().port();

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use crate::support::cluster::{COMMAND_TIMEOUT, TestEnvironment, json_string};
 use crate::support::node::Node;
 use crate::support::process::{ChildGuard, CommandResult, run};
-use crate::support::servers::{first_node, folder_of};
+use crate::support::servers::{directory_of, first_node};
 use crate::support::{Request, TIMEOUT, eventually};
 
 /// A node with the app `shop`, whose volume has a file that stays and the file `orders`. It keeps two backups.
@@ -45,7 +45,7 @@ impl Shop {
     }
 
     fn volumes(&self) -> PathBuf {
-        folder_of(&self.environment, "iad").join("data/volumes")
+        directory_of(&self.environment, "iad").join("data/volumes")
     }
 
     fn command(&self, line: &str) -> Command {
@@ -94,10 +94,10 @@ impl Shop {
         let restore = |backup: &Value| {
             let restored =
                 self.json(&format!("backup restore {} --volume {}", json_string(&backup["id"]), self.volume));
-            let folder = self.volumes().join(json_string(&restored["copies"][0]["id"]));
-            assert_eq!(fs::read_to_string(folder.join("catalog")).unwrap(), "stays");
-            let orders = fs::read_to_string(folder.join("orders")).unwrap();
-            let path = format!("/v1/apps/shop/volumes/{}", folder.file_name().unwrap().display());
+            let directory = self.volumes().join(json_string(&restored["copies"][0]["id"]));
+            assert_eq!(fs::read_to_string(directory.join("catalog")).unwrap(), "stays");
+            let orders = fs::read_to_string(directory.join("orders")).unwrap();
+            let path = format!("/v1/apps/shop/volumes/{}", directory.file_name().unwrap().display());
             self.node.call_as_operator("DELETE", &path, Value::Null);
             orders
         };

@@ -45,14 +45,14 @@ fn expect_greeting(cluster: &Cluster) -> Result<(), String> {
     if logs.contains("welcome") { Ok(()) } else { Err(logs) }
 }
 
-fn files_below(folder: &Path) -> Vec<PathBuf> {
-    let entries = fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path());
+fn files_below(directory: &Path) -> Vec<PathBuf> {
+    let entries = fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path());
     entries.flat_map(|path| if path.is_dir() { files_below(&path) } else { vec![path] }).collect()
 }
 
 fn packs(store: &Path) -> Vec<PathBuf> {
     let mut files = files_below(store);
-    files.retain(|file| file.ancestors().nth(2).is_some_and(|folder| folder.ends_with("data")));
+    files.retain(|file| file.ancestors().nth(2).is_some_and(|directory| directory.ends_with("data")));
     files
 }
 
@@ -75,8 +75,8 @@ fn only_a_whole_backup_with_its_key_is_restored_and_only_into_an_empty_cluster()
     let new = up("iad");
     let (volume, machine) = open_shop(&old);
     let token = old.skein(&["tokens", "create", "--app", "shop"]).expect_success();
-    let folder = old.environment.path().join("store");
-    let store = folder.to_str().unwrap();
+    let directory = old.environment.path().join("store");
+    let store = directory.to_str().unwrap();
     let key = set_up(&old, store, &[]);
     old.skein(&["backup", "create"]).expect_success();
     // The second backup has the volume of the first.
@@ -86,7 +86,7 @@ fn only_a_whole_backup_with_its_key_is_restored_and_only_into_an_empty_cluster()
     });
     assert!(gaps.stderr.contains(&format!("volume {volume}: as in backup")), "{gaps:?}");
     assert!(old.skein(&["status"]).stderr.contains("the last attempt has failed"));
-    for file in files_below(&folder) {
+    for file in files_below(&directory) {
         let text = String::from_utf8_lossy(&fs::read(&file).unwrap()).into_owned();
         assert!(
             !["orders", "GREETING", "shop"].iter().any(|word| text.contains(word)),
@@ -99,7 +99,7 @@ fn only_a_whole_backup_with_its_key_is_restored_and_only_into_an_empty_cluster()
 
     let other_key = set_up(&new, new.environment.path().join("store").to_str().unwrap(), &[]);
     assert!(restore(&new, &other_key).refused().contains("needs the key"));
-    let part = packs(&folder).remove(0);
+    let part = packs(&directory).remove(0);
     let whole = fs::read(&part).unwrap();
     let altered = [&whole[..50], &[!whole[50]], &whole[51..]].concat();
     for damaged in [&whole[..whole.len() - 1], &altered] {
@@ -128,8 +128,8 @@ fn only_a_whole_backup_with_its_key_is_restored_and_only_into_an_empty_cluster()
 #[test]
 fn schedule_keeps_the_newest_backups_and_goes_on_after_the_store_was_down() {
     let cluster = Cluster::up(&["--regions", "iad", "--no-demo"]);
-    let folder = cluster.environment.path().join("store");
-    set_up(&cluster, folder.to_str().unwrap(), &["--every", "1s", "--keep", "2"]);
+    let directory = cluster.environment.path().join("store");
+    set_up(&cluster, directory.to_str().unwrap(), &["--every", "1s", "--keep", "2"]);
     let ids = || {
         cluster
             .skein_json(&["backup", "list", "--json"])
@@ -153,11 +153,11 @@ fn schedule_keeps_the_newest_backups_and_goes_on_after_the_store_was_down() {
     };
 
     eventually("a file takes the place of the store", TIMEOUT, || {
-        fs::remove_dir_all(&folder).and_then(|()| fs::write(&folder, ""))
+        fs::remove_dir_all(&directory).and_then(|()| fs::write(&directory, ""))
     });
     is_failing(1.0);
     assert!(cluster.skein(&["status"]).stderr.contains("can't be used"));
-    fs::remove_file(&folder).unwrap();
+    fs::remove_file(&directory).unwrap();
     is_failing(0.0);
 }
 
@@ -296,7 +296,7 @@ fn restored_volume_overwrites_nothing_and_serves_once_it_is_attached() {
         fly_toml("shop", "[[restart]]\npolicy = 'never'\n[mounts]\nsource = 'data'\ndestination = '/www'"),
     );
     app.deploy("1").expect_success();
-    set_up(&app.cluster, app.folder.with_extension("store").to_str().unwrap(), &[]);
+    set_up(&app.cluster, app.directory.with_extension("store").to_str().unwrap(), &[]);
     let machine = app.machine();
     let backups = ["echo -n monday > /www/index.html", "echo -n today > /www/index.html; touch /www/poison"]
         .map(|script| {
@@ -338,7 +338,7 @@ fn owners_look_the_same_on_a_node_where_the_organization_has_other_ids() {
         app.skein(&["machines", "exec", &machine, "--", "sh", "-ec", script]).expect_success()
     };
     let ids = inside("mkdir /data/db; chown web:staff /data/db; cat /proc/self/uid_map");
-    let key = set_up(&app.cluster, app.folder.with_extension("store").to_str().unwrap(), &[]);
+    let key = set_up(&app.cluster, app.directory.with_extension("store").to_str().unwrap(), &[]);
     app.skein(&["backup", "create"]).expect_success();
 
     app.skein(&["node", "drain", "lhr-1"]).expect_success();
@@ -356,10 +356,10 @@ fn owners_look_the_same_on_a_node_where_the_organization_has_other_ids() {
 fn backup_of_the_third_release_is_restored_whole_and_by_app() {
     require!(root);
     let cluster = up("iad");
-    let folder = cluster.environment.path();
+    let directory = cluster.environment.path();
     let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/released/backups/level-3.tar.gz");
-    run(Command::new("tar").args(["xzf", archive, "-C"]).arg(folder), TIMEOUT).expect_success();
-    let [store, key] = ["store", "backup.key"].map(|name| folder.join(name).display().to_string());
+    run(Command::new("tar").args(["xzf", archive, "-C"]).arg(directory), TIMEOUT).expect_success();
+    let [store, key] = ["store", "backup.key"].map(|name| directory.join(name).display().to_string());
 
     for words in [&["verify"][..], &["restore"], &["restore", "--app", "shop"]] {
         cluster.skein(&[&["backup"], words, &["--from", &store, "--key", &key]].concat()).expect_success();

@@ -140,8 +140,8 @@ fn unknown_names_and_ids_are_named_in_the_error() {
 }
 
 /// Writes the `node.toml` of a node that joins the cluster, and returns its path.
-fn write_joining_config(folder: &Path, name: &str, api: &str, token: &str) -> std::path::PathBuf {
-    let data = folder.join(name);
+fn write_joining_config(directory: &Path, name: &str, api: &str, token: &str) -> std::path::PathBuf {
+    let data = directory.join(name);
     fs::create_dir(&data).unwrap();
     let file = data.join("node.toml");
     let toml = format!(
@@ -157,24 +157,24 @@ fn write_joining_config(folder: &Path, name: &str, api: &str, token: &str) -> st
 fn join_token_is_refused_when_used_up_malformed_or_expired() {
     let cluster = Cluster::up(&["--regions", "iad"]);
     let token = cluster.skein(&["node", "token", "--uses", "1"]).expect_success().trim().to_owned();
-    let folder = cluster.environment.path();
+    let directory = cluster.environment.path();
     let start = |name: &str, token: &str| {
         let mut command = cluster.environment.command();
         command.args(["node", "run", "--config"]).arg(write_joining_config(
-            folder,
+            directory,
             name,
             "127.0.0.1:0",
             token,
         ));
         command
     };
-    let log = fs::File::create(folder.join("lhr-1.log")).unwrap();
+    let log = fs::File::create(directory.join("lhr-1.log")).unwrap();
     let mut first = start("lhr-1", &token);
     first.stdin(std::process::Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log);
     let _first = crate::support::process::ChildGuard::start(&mut first);
     eventually("the node has joined", TIMEOUT, || {
-        let bound = fs::read_to_string(folder.join("lhr-1/bound.json"));
-        bound.map_err(|_| fs::read_to_string(folder.join("lhr-1.log")))
+        let bound = fs::read_to_string(directory.join("lhr-1/bound.json"));
+        bound.map_err(|_| fs::read_to_string(directory.join("lhr-1.log")))
     });
 
     let reused = run(&mut start("lhr-2", &token), TIMEOUT).refused();
@@ -198,9 +198,14 @@ fn join_token_is_refused_when_used_up_malformed_or_expired() {
 
 /// Returns the command that starts a node with this name in a new directory, so that every attempt starts fresh.
 fn command_to_join(cluster: &Cluster, name: &str, token: &str) -> std::process::Command {
-    let folder = tempfile::tempdir_in(cluster.environment.path()).unwrap().keep();
+    let directory = tempfile::tempdir_in(cluster.environment.path()).unwrap().keep();
     let mut command = cluster.environment.command();
-    command.args(["node", "run", "--config"]).arg(write_joining_config(&folder, name, "127.0.0.1:0", token));
+    command.args(["node", "run", "--config"]).arg(write_joining_config(
+        &directory,
+        name,
+        "127.0.0.1:0",
+        token,
+    ));
     command
 }
 

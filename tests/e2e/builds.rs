@@ -20,7 +20,7 @@ fn workflow_builds_in_one_job_and_deploys_the_label_in_the_next() {
     require!("busybox");
     let mut app = App::new("built");
     app.add_site("made");
-    let builder = app.folder.with_extension("builder");
+    let builder = app.directory.with_extension("builder");
     fs::create_dir(&builder).unwrap();
     write_program(&builder.join("docker"), DOCKER);
     let noted = |name| fs::read_to_string(builder.join(name)).unwrap();
@@ -65,7 +65,7 @@ fn workflow_builds_in_one_job_and_deploys_the_label_in_the_next() {
 }
 
 #[test]
-fn packed_folder_names_its_env_file_unless_it_is_ignored() {
+fn packed_directory_names_its_env_file_unless_it_is_ignored() {
     require!(root);
     let app = App::new("packed");
     app.write(".env", "KEY=1");

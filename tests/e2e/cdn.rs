@@ -46,8 +46,8 @@ fn request_by_http(origin: SocketAddr, path: &str) -> crate::support::Reply {
 #[test]
 fn app_behind_cdn_receives_the_addresses_of_cdn_and_client() {
     let cluster = Cluster::up(&["--regions", "iad,lhr"]);
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("cluster/src/certificates/import/testdata");
-    let [chain, key] = ["rsa.pem", "rsa.key"].map(|name| folder.join(name).to_str().unwrap().to_owned());
+    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("cluster/src/certificates/import/testdata");
+    let [chain, key] = ["rsa.pem", "rsa.key"].map(|name| directory.join(name).to_str().unwrap().to_owned());
     let origin_certificate = client_trusting(Path::new(&chain));
     let import = ["certs", "import", HOST, "-a", "hello", "--fullchain", &chain, "--private-key", &key];
     cluster.skein(&import).expect_success();

@@ -11,8 +11,9 @@ use crate::support::{Cluster, Request, TIMEOUT, skipped};
 
 /// Finds the library of Debian's package `faketime`, which changes the time that a program reads.
 fn library() -> Option<PathBuf> {
-    let folders = std::fs::read_dir("/usr/lib").ok()?;
-    let mut libraries = folders.map(|folder| folder.unwrap().path().join("faketime/libfaketimeMT.so.1"));
+    let directories = std::fs::read_dir("/usr/lib").ok()?;
+    let mut libraries =
+        directories.map(|directory| directory.unwrap().path().join("faketime/libfaketimeMT.so.1"));
     libraries.find(|library| library.exists())
 }
 

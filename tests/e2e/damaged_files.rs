@@ -35,9 +35,9 @@ const BOOTSTRAP_LINE: &str = "bootstrap = true";
 /// Returns the data directory of a stopped first node with an app and a Machine. As on a real server, the
 /// node's configuration still says `bootstrap = true`.
 fn stopped_node(environment: &TestEnvironment) -> std::path::PathBuf {
-    let folder = environment.path().join("node");
-    fs::create_dir(&folder).unwrap();
-    let node = Node::start(environment, &folder, BOOTSTRAP_LINE);
+    let directory = environment.path().join("node");
+    fs::create_dir(&directory).unwrap();
+    let node = Node::start(environment, &directory, BOOTSTRAP_LINE);
     node.call_as_operator(
         "POST",
         "/v1/apps",
@@ -46,29 +46,29 @@ fn stopped_node(environment: &TestEnvironment) -> std::path::PathBuf {
     let config = serde_json::json!({"skip_launch": true, "config": {"image": "skein/hello"}});
     node.call_as_operator("POST", "/v1/apps/kept/machines", config);
     node.stop();
-    folder
+    directory
 }
 
 #[test]
 fn node_refuses_to_start_with_a_damaged_identity_or_store() {
     let environment = TestEnvironment::new();
-    let folder = stopped_node(&environment);
+    let directory = stopped_node(&environment);
     for (file, next_step) in [
         ("identity", "put"),
         ("node.key", "put"),
         ("registry.redb", "skein node remove"),
         ("machines.redb", "skein node recover --machines"),
     ] {
-        let path = folder.join("data").join(file);
+        let path = directory.join("data").join(file);
         let original = fs::read(&path).unwrap();
         for damage in Damage::ALL {
             damage.apply(&path);
-            let output = refused(&environment, &folder, BOOTSTRAP_LINE);
+            let output = refused(&environment, &directory, BOOTSTRAP_LINE);
             assert!(output.contains(file) && output.contains(next_step), "{file} {damage:?}: {output}");
             fs::write(&path, &original).unwrap();
         }
     }
-    let node = Node::start(&environment, &folder, BOOTSTRAP_LINE);
+    let node = Node::start(&environment, &directory, BOOTSTRAP_LINE);
     assert_eq!(
         node.call_as_operator("GET", "/v1/apps/kept/machines", serde_json::Value::Null)
             .as_array()
@@ -81,11 +81,11 @@ fn node_refuses_to_start_with_a_damaged_identity_or_store() {
 #[test]
 fn node_starts_when_files_that_it_can_recreate_are_damaged() {
     let environment = TestEnvironment::new();
-    let folder = stopped_node(&environment);
+    let directory = stopped_node(&environment);
     for file in ["ports.json", "generation.json", "bound.json", "configs.redb", "reserve"] {
         for damage in Damage::ALL {
-            damage.apply(&folder.join("data").join(file));
-            let node = Node::start(&environment, &folder, BOOTSTRAP_LINE);
+            damage.apply(&directory.join("data").join(file));
+            let node = Node::start(&environment, &directory, BOOTSTRAP_LINE);
             assert_eq!(
                 node.call(&node.operator, "GET", "/v1/apps/kept").reply().status,
                 200,
@@ -99,25 +99,25 @@ fn node_starts_when_files_that_it_can_recreate_are_damaged() {
 #[test]
 fn lost_operator_token_is_replaced_only_on_request() {
     let environment = TestEnvironment::new();
-    let folder = stopped_node(&environment);
-    let data = folder.join("data");
-    let file = folder.join("data/operator.token");
+    let directory = stopped_node(&environment);
+    let data = directory.join("data");
+    let file = directory.join("data/operator.token");
     Damage::Missing.apply(&file);
-    Node::start(&environment, &folder, BOOTSTRAP_LINE).stop();
-    let log = fs::read_to_string(folder.join("node.log")).unwrap();
+    Node::start(&environment, &directory, BOOTSTRAP_LINE).stop();
+    let log = fs::read_to_string(directory.join("node.log")).unwrap();
     assert!(!file.exists() && log.contains("skein node recover --operator-token"), "{log}");
 
     let recover = |data: &Path| {
         environment.run(&["node", "recover", "--operator-token", "--data-dir", data.to_str().unwrap()])
     };
-    assert!(recover(&folder).refused().contains("there is no node"));
+    assert!(recover(&directory).refused().contains("there is no node"));
     recover(&data).expect_success();
-    let node = Node::start(&environment, &folder, BOOTSTRAP_LINE);
+    let node = Node::start(&environment, &directory, BOOTSTRAP_LINE);
     let token =
         crate::support::eventually("a new token", crate::support::TIMEOUT, || fs::read_to_string(&file));
     node.call(&token, "GET", "/v1/apps/kept").expect_success();
     node.stop();
-    let node = Node::start(&environment, &folder, BOOTSTRAP_LINE);
+    let node = Node::start(&environment, &directory, BOOTSTRAP_LINE);
     node.call(&token, "GET", "/v1/apps/kept").expect_success();
     node.stop();
     assert_eq!(fs::read_to_string(&file).unwrap(), token, "one request gives one token");
@@ -126,8 +126,8 @@ fn lost_operator_token_is_replaced_only_on_request() {
 #[test]
 fn recover_discards_the_machines_of_a_damaged_store() {
     let environment = TestEnvironment::new();
-    let folder = stopped_node(&environment);
-    let data = folder.join("data");
+    let directory = stopped_node(&environment);
+    let data = directory.join("data");
     let recover = |more: &[&str]| {
         let mut command = environment.command();
         command.args(["node", "recover", "--machines", "--data-dir"]).arg(&data).args(more);
@@ -140,7 +140,7 @@ fn recover_discards_the_machines_of_a_damaged_store() {
     assert!(output.contains("given up for good") && output.contains("--yes"), "{output}");
     recover(&["--yes"]).expect_success();
     assert!(data.join("machines.redb.damaged").exists());
-    let node = Node::start(&environment, &folder, BOOTSTRAP_LINE);
+    let node = Node::start(&environment, &directory, BOOTSTRAP_LINE);
     assert_eq!(
         node.call_as_operator("GET", "/v1/apps/kept/machines", serde_json::Value::Null),
         serde_json::json!([])
@@ -150,9 +150,9 @@ fn recover_discards_the_machines_of_a_damaged_store() {
 #[test]
 fn second_node_in_a_data_directory_is_not_advised_to_give_up_the_machines() {
     let environment = TestEnvironment::new();
-    let folder = stopped_node(&environment);
-    let running = Node::start(&environment, &folder, BOOTSTRAP_LINE);
-    let output = refused(&environment, &folder, BOOTSTRAP_LINE);
+    let directory = stopped_node(&environment);
+    let running = Node::start(&environment, &directory, BOOTSTRAP_LINE);
+    let output = refused(&environment, &directory, BOOTSTRAP_LINE);
     assert!(
         output.contains("another node runs in this data directory") && !output.contains("node recover"),
         "{output}"

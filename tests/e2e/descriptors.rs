@@ -21,9 +21,9 @@ fn metric(node: &Node, name: &str) -> u64 {
 fn node_out_of_file_descriptors_keeps_its_machines_running() {
     let mut environment = TestEnvironment::new();
     environment.open_files_limit = Some(256);
-    let folder = environment.path().join("node");
-    fs::create_dir(&folder).unwrap();
-    let node = Node::start(&environment, &folder, "bootstrap = true");
+    let directory = environment.path().join("node");
+    fs::create_dir(&directory).unwrap();
+    let node = Node::start(&environment, &directory, "bootstrap = true");
     assert_eq!(metric(&node, "process_max_fds"), 256);
     node.call_as_operator("POST", "/v1/apps", json!({"app_name": "busy", "org_slug": "personal"}));
     node.call_as_operator("POST", "/v1/apps/busy/ip_assignments", json!({"type": "shared_v4"}));
@@ -70,9 +70,9 @@ fn node_out_of_file_descriptors_keeps_its_machines_running() {
 #[test]
 fn machine_uses_few_node_descriptors_and_has_the_default_limit() {
     let environment = TestEnvironment::new();
-    let folder = environment.path().join("node");
-    fs::create_dir(&folder).unwrap();
-    let node = Node::start(&environment, &folder, "bootstrap = true");
+    let directory = environment.path().join("node");
+    fs::create_dir(&directory).unwrap();
+    let node = Node::start(&environment, &directory, "bootstrap = true");
     node.call_as_operator("POST", "/v1/apps", json!({"app_name": "many", "org_slug": "personal"}));
     let start = || {
         let machine = node.call_as_operator(

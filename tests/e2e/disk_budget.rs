@@ -10,7 +10,7 @@ use crate::support::disk::Disk;
 use crate::support::images::{Layer, Layout};
 use crate::support::node::Node;
 use crate::support::process::{CommandResult, run};
-use crate::support::servers::{first_node, folder_of, joined_node_with, skein_at};
+use crate::support::servers::{directory_of, first_node, joined_node_with, skein_at};
 use crate::support::{Request, TIMEOUT, eventually};
 
 /// Nodes in iad and perhaps lhr, of which the last has a disk of its own and a Machine of `noisy` with a volume.
@@ -25,7 +25,7 @@ struct Servers {
 impl Servers {
     fn new(region: &'static str, mebibytes: u32, settings: &str) -> Self {
         let environment = TestEnvironment::new();
-        let _disk = Disk::new(&folder_of(&environment, region).join("data"), mebibytes).unwrap();
+        let _disk = Disk::new(&directory_of(&environment, region).join("data"), mebibytes).unwrap();
         let settings = &format!("isolation = 'netns'\n{settings}");
         let mut nodes = vec![first_node(&environment, settings)];
         nodes.extend((region != "iad").then(|| joined_node_with(&environment, &nodes[0], region, settings)));
@@ -70,7 +70,7 @@ impl Servers {
     }
 
     fn used_mebibytes(&self) -> u64 {
-        let data = folder_of(&self.environment, self.region).join("data");
+        let data = directory_of(&self.environment, self.region).join("data");
         let table = run(Command::new("df").args(["-m", "--output=used"]).arg(data), TIMEOUT).expect_success();
         table.split_whitespace().last().unwrap().parse().unwrap()
     }

@@ -128,15 +128,15 @@ fn public_dns_serves_the_base_domain_and_refuses_private_names() {
     require!("dig");
     let cluster = Cluster::up(&["--regions", "iad"]);
     let token = cluster.skein(&["node", "token"]).expect_success().trim().to_owned();
-    let folder = cluster.environment.path().join("lhr-1");
-    std::fs::create_dir(&folder).unwrap();
+    let directory = cluster.environment.path().join("lhr-1");
+    std::fs::create_dir(&directory).unwrap();
     let toml = format!(
         "name = \"lhr-1\"\nregion = \"lhr\"\ndata_dir = \"{}\"\njoin = \"{token}\"\nadopt_grace_ms = 0\n\
          [dns]\npublic_bind = \"127.0.0.1:0\"\nname_servers = {{ \"ns1.localhost\" = [\"192.0.2.53\"] }}\n",
-        folder.display()
+        directory.display()
     );
-    let file = folder.join("node.toml");
-    let log = folder.join("log");
+    let file = directory.join("node.toml");
+    let log = directory.join("log");
     std::fs::write(&file, toml).unwrap();
     let out = std::fs::File::create(&log).unwrap();
     let mut node = cluster.environment.command();

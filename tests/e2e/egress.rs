@@ -94,8 +94,8 @@ fn every_connection_leaves_from_an_allocated_address_while_machines_and_nodes_ch
     crate::support::run_with_load();
     require!(root);
     let (cluster_host, other_host) = two_hosts();
-    let folder = tempfile::tempdir().unwrap();
-    let log = folder.path().join("calls");
+    let directory = tempfile::tempdir().unwrap();
+    let log = directory.path().join("calls");
     let mut recorder = command_in(&other_host, "python3");
     let _recorder =
         ChildGuard::start(recorder.args(["-c", RECORDER, log.to_str().unwrap()]).stderr(Stdio::null()));
@@ -237,8 +237,8 @@ fn deploy_external_server(cluster: &Cluster) {
             let _gone = std::io::Write::write_all(&mut &stream, client.as_bytes());
         }
     });
-    let folder = tempfile::tempdir().unwrap();
-    let toml = folder.path().join("db.toml");
+    let directory = tempfile::tempdir().unwrap();
+    let toml = directory.path().join("db.toml");
     std::fs::write(&toml, "app = \"db\"\n[[services]]\ninternal_port = 5432\nprotocol = \"tcp\"\n").unwrap();
     let toml = toml.to_str().unwrap();
     let address = address.to_string();
@@ -253,7 +253,7 @@ fn connect_to_external_server(cluster: &Cluster, machine: &str) -> CommandResult
 }
 
 #[test]
-fn server_on_this_computer_sees_a_loopback_address_for_each_pair() {
+fn server_on_this_host_sees_a_loopback_address_for_each_pair() {
     require!(root);
     let cluster = Cluster::up_as_user(User::Root, &["--regions", "lhr", "--no-demo"]);
     deploy_external_server(&cluster);
@@ -276,7 +276,7 @@ fn server_on_this_computer_sees_a_loopback_address_for_each_pair() {
 }
 
 #[test]
-fn server_on_this_computer_is_not_reached_while_the_node_of_the_pair_is_down() {
+fn server_on_this_host_is_not_reached_while_the_node_of_the_pair_is_down() {
     require!(root);
     let cluster = Cluster::up_as_user(User::Root, &["--regions", "iad:2,lhr", "--no-demo"]);
     deploy_external_server(&cluster);

@@ -91,26 +91,26 @@ fn resumed_cluster_outlasts_ctrl_c_and_a_removed_node_and_is_deleted_by_down() {
 #[test]
 fn advised_command_completes_an_up_of_several_apps_whose_release_command_lacked_a_secret() {
     let environment = TestEnvironment::new();
-    let folder = environment.path();
+    let directory = environment.path();
     for app in ["api", "web"] {
-        fs::create_dir(folder.join(app)).unwrap();
-        fs::write(folder.join(app).join("migrate.sh"), format!("test \"$DATABASE_URL\" = {app}")).unwrap();
+        fs::create_dir(directory.join(app)).unwrap();
+        fs::write(directory.join(app).join("migrate.sh"), format!("test \"$DATABASE_URL\" = {app}")).unwrap();
         let text = format!(
             "app = {app:?}\n[processes]\napp = \"sleep 1000\"\n[deploy]\nrelease_command = \"sh migrate.sh\"\n"
         );
-        fs::write(folder.join(app).join("fly.toml"), text).unwrap();
+        fs::write(directory.join(app).join("fly.toml"), text).unwrap();
     }
-    fs::write(folder.join("all.env"), "\u{feff}DATABASE_URL=api\r\n").unwrap();
-    fs::write(folder.join("web.env"), "").unwrap();
+    fs::write(directory.join("all.env"), "\u{feff}DATABASE_URL=api\r\n").unwrap();
+    fs::write(directory.join("web.env"), "").unwrap();
     let options = "--regions iad,lhr -c api/fly.toml -c web/fly.toml --secrets all.env --secrets web=web.env";
 
-    let error = environment.up(folder, &options.split(' ').collect::<Vec<_>>(), &[]).refused();
+    let error = environment.up(directory, &options.split(' ').collect::<Vec<_>>(), &[]).refused();
     assert!(error.contains("deploy web"), "{error}");
-    fs::write(folder.join("web.env"), "DATABASE_URL=web").unwrap();
+    fs::write(directory.join("web.env"), "DATABASE_URL=web").unwrap();
     let advised = error.split_once("fixed, `").unwrap().1.split('`').next().unwrap();
     let mut again = environment.command();
     let printed =
-        run(again.current_dir(folder).args(advised.split(' ').skip(1)), COMMAND_TIMEOUT).expect_success();
+        run(again.current_dir(directory).args(advised.split(' ').skip(1)), COMMAND_TIMEOUT).expect_success();
 
     assert!(printed.contains("is ready"), "{printed}");
     let machines = json(&environment.run(&["machines", "list", "--json"]).expect_success());

@@ -13,11 +13,11 @@ use crate::support::{TIMEOUT, eventually, skipped};
 #[test]
 fn node_keeps_running_and_restarts_with_a_full_disk() {
     let environment = TestEnvironment::new();
-    let folder = environment.path().join("node");
-    let Some(disk) = Disk::new(&folder.join("data"), 16) else {
+    let directory = environment.path().join("node");
+    let Some(disk) = Disk::new(&directory.join("data"), 16) else {
         return skipped("full disk", "no file system can be mounted");
     };
-    let node = Node::start(&environment, &folder, "bootstrap = true");
+    let node = Node::start(&environment, &directory, "bootstrap = true");
     node.call_as_operator("POST", "/v1/apps", json!({"app_name": "kept", "org_slug": "personal"}));
     let created =
         node.call_as_operator("POST", "/v1/apps/kept/machines", json!({"config": {"image": "skein/hello"}}));
@@ -47,7 +47,7 @@ fn node_keeps_running_and_restarts_with_a_full_disk() {
     for _ in 0..2 {
         node.stop();
         disk.fill();
-        node = Node::start(&environment, &folder, "");
+        node = Node::start(&environment, &directory, "");
         assert_eq!(node.call(&node.operator, "GET", "/v1/apps/kept").reply().status, 200);
         eventually("the Machine runs again", TIMEOUT, running);
     }
@@ -61,22 +61,22 @@ fn node_keeps_running_and_restarts_with_a_full_disk() {
 }
 
 #[test]
-fn node_with_full_disk_refuses_tokens_until_its_registry_is_current() {
+fn node_with_full_disk_refuses_tokens_until_its_cluster_store_is_current() {
     let environment = TestEnvironment::new();
-    let folder = |region: &str| {
-        let folder = environment.path().join(region);
-        fs::create_dir_all(&folder).unwrap();
-        folder
+    let directory = |region: &str| {
+        let directory = environment.path().join(region);
+        fs::create_dir_all(&directory).unwrap();
+        directory
     };
-    let Some(disk) = Disk::new(&folder("lhr").join("data"), 16) else {
+    let Some(disk) = Disk::new(&directory("lhr").join("data"), 16) else {
         return skipped("full disk of one node", "no file system can be mounted");
     };
-    let first = Node::start(&environment, &folder("iad"), "bootstrap = true");
+    let first = Node::start(&environment, &directory("iad"), "bootstrap = true");
     let join = |region: &str| {
         let token = json_string(
             &first.call_as_operator("POST", "/skein/v1/join_tokens", json!({"uses": 1}))["token"],
         );
-        Node::start_in(&environment, &folder(region), region, &format!("join = {token:?}"))
+        Node::start_in(&environment, &directory(region), region, &format!("join = {token:?}"))
     };
     let full = join("lhr");
     let _third = join("nrt");

@@ -19,11 +19,11 @@ fn stores_registries_acme_and_collectors_take_the_proxy_and_an_organization_is_c
     require!(root);
     require!("python3");
     let rig = Rig::new();
-    let gateway = rig.computer("gateway", 1);
+    let gateway = rig.host("gateway", 1);
     gateway.write("/root/proxy.py", PROXY);
     gateway.daemon("proxy", "python3 /root/proxy.py");
     gateway.until("grep listening /var/log/proxy");
-    let server = rig.computer("iad", 10);
+    let server = rig.host("iad", 10);
     server.write(
         "/root/profile",
         "HTTPS_PROXY=http://10.66.0.1:3128 NO_PROXY=10.66.0.1 OTEL_EXPORTER_OTLP_ENDPOINT=https://collector.example\n\

@@ -11,7 +11,7 @@ use crate::support::disk::Disk;
 use crate::support::images::{Layer, Layout, web_server};
 use crate::support::node::Node;
 use crate::support::process::{ChildGuard, CommandResult, run};
-use crate::support::servers::{first_node, folder_of, skein_at};
+use crate::support::servers::{directory_of, first_node, skein_at};
 use crate::support::{TIMEOUT, eventually};
 
 /// A registry on loopback that serves the images of an app's layout.
@@ -71,7 +71,7 @@ fn skopeo_pushes_and_pulls_and_another_organization_gets_nothing() {
     let images: Value =
         serde_json::from_str(&app.skein(&["images", "list", "--json"]).expect_success()).unwrap();
     assert_eq!((&images[0]["tags"], &images[0]["nodes"]), (&json!(["v1"]), &json!(["iad-1", "lhr-1"])));
-    let pulled = format!("dir:{}", app.folder.join("pulled").display());
+    let pulled = format!("dir:{}", app.directory.join("pulled").display());
     copy("src", &other, &name, &pulled).refused();
     copy("src", &own, &name, &pulled).expect_success();
 
@@ -123,7 +123,7 @@ fn archive_of_docker_save_is_deployed_and_a_small_change_sends_little() {
     let mut sent = Vec::new();
     for tag in ["one", "two"] {
         app.add_site(tag);
-        let archive = format!("docker-archive:{}/{tag}.tar:saved:{tag}", app.folder.display());
+        let archive = format!("docker-archive:{}/{tag}.tar:saved:{tag}", app.directory.display());
         run(
             Command::new("skopeo").args(["--insecure-policy", "copy", &app.layout.name(tag), &archive]),
             TIMEOUT,
@@ -182,7 +182,7 @@ fn cluster_pulls_each_blob_once_and_names_what_a_registry_refuses() {
         (true, 2)
     );
 
-    let helper = app.folder.join("docker-credential-test");
+    let helper = app.directory.join("docker-credential-test");
     crate::support::process::write_program(
         &helper,
         "#!/bin/sh\nread -r host; echo '{\"Username\": \"me\", \"Secret\": \"secret\"}'",
@@ -193,7 +193,8 @@ fn cluster_pulls_each_blob_once_and_names_what_a_registry_refuses() {
         app.write("config.json", format!("\u{feff}{config}"));
         let mut command = app.command(&["machines", "run", "--skip-start", "--image", &image("private")]);
         let before = registry.requests("/private/manifests/latest");
-        run(command.env("DOCKER_CONFIG", &app.folder).env("PATH", &app.folder), TIMEOUT).expect_success();
+        run(command.env("DOCKER_CONFIG", &app.directory).env("PATH", &app.directory), TIMEOUT)
+            .expect_success();
         assert_eq!(registry.requests("/private/manifests/latest"), before + 1);
     }
 
@@ -309,7 +310,7 @@ fn full_disk_fails_a_pull_that_succeeds_when_there_is_room() {
     require!(root);
     require!("busybox");
     let environment = TestEnvironment::new();
-    let disk = Disk::new(&folder_of(&environment, "iad").join("data/images"), 24).unwrap();
+    let disk = Disk::new(&directory_of(&environment, "iad").join("data/images"), 24).unwrap();
     let mut layout = Layout::new(environment.path().join("hub"));
     layout.add("latest", json!({"Cmd": ["sleep", "600"]}), &[&Layer::busybox().bytes()]);
     let (node, _registry) = node_with_mirror(&environment, &layout, "");

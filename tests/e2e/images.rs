@@ -19,7 +19,7 @@ const ONE_NODE: &[&str] = &["--regions", "iad", "--no-demo"];
 pub(crate) struct App {
     pub(crate) cluster: Arc<Cluster>,
     pub(crate) name: &'static str,
-    pub(crate) folder: PathBuf,
+    pub(crate) directory: PathBuf,
     pub(crate) layout: Layout,
 }
 
@@ -29,22 +29,22 @@ impl App {
     }
 
     pub(crate) fn of(cluster: Arc<Cluster>, name: &'static str) -> Self {
-        let folder = cluster.environment.path().join(name);
-        let layout = Layout::new(folder.with_extension("oci"));
-        let app = Self { cluster, name, folder, layout };
+        let directory = cluster.environment.path().join(name);
+        let layout = Layout::new(directory.with_extension("oci"));
+        let app = Self { cluster, name, directory, layout };
         app.write("fly.toml", fly_toml(name, ""));
         app
     }
 
     pub(crate) fn write(&self, path: &str, content: impl AsRef<[u8]>) {
-        fs::create_dir_all(self.folder.join(path).parent().unwrap()).unwrap();
-        fs::write(self.folder.join(path), content).unwrap();
+        fs::create_dir_all(self.directory.join(path).parent().unwrap()).unwrap();
+        fs::write(self.directory.join(path), content).unwrap();
     }
 
     /// `skein` in the app's directory.
     pub(crate) fn command(&self, args: &[&str]) -> Command {
         let mut command = self.cluster.environment.command();
-        command.current_dir(&self.folder).args(["--cluster", self.cluster.name()]).args(args);
+        command.current_dir(&self.directory).args(["--cluster", self.cluster.name()]).args(args);
         command
     }
 
@@ -86,7 +86,7 @@ impl App {
             };
         }
         let script = format!("line=(\"$0\" \"$@\"); skein() {{ \"${{line[@]}}\" \"$@\"; }}\n{script}");
-        shell.current_dir(&self.folder).args(["-o", "pipefail", "-ec", &script]);
+        shell.current_dir(&self.directory).args(["-o", "pipefail", "-ec", &script]);
         run(shell.arg(skein.get_program()).args(skein.get_args()), COMMAND_TIMEOUT)
     }
 
@@ -115,17 +115,18 @@ impl App {
 
 /// Layers above BusyBox, by the name of what they test.
 fn shapes() -> Vec<(&'static str, Vec<Layer>)> {
-    let new = || Layer::new().folder("t");
-    let tree =
-        || new().folder("t/a").file("t/a/one", "1").folder("t/a/b").file("t/a/b/two", "2").file("t/f", "f");
+    let new = || Layer::new().directory("t");
+    let tree = || {
+        new().directory("t/a").file("t/a/one", "1").directory("t/a/b").file("t/a/b/two", "2").file("t/f", "f")
+    };
     let hard_link =
         |layer: Layer, path, to: &str| layer.entry(path, EntryType::Link, (0o644, 0), to.as_bytes());
     let long = format!("t/{}é {}", "n".repeat(120), "m".repeat(100));
     vec![
         ("plain", vec![tree()]),
         ("whiteout", vec![tree(), new().file("t/.wh.f", "").file("t/a/.wh.b", "")]),
-        ("opaque", vec![tree(), new().folder("t/a").file("t/a/kept", "k").file("t/a/.wh..wh..opq", "")]),
-        ("replaced", vec![tree(), new().file("t/a", "now a file").folder("t/f").file("t/f/in", "i")]),
+        ("opaque", vec![tree(), new().directory("t/a").file("t/a/kept", "k").file("t/a/.wh..wh..opq", "")]),
+        ("replaced", vec![tree(), new().file("t/a", "now a file").directory("t/f").file("t/f/in", "i")]),
         ("hard-links", vec![hard_link(tree(), "t/same", "t/f"), hard_link(new(), "t/lower", "t/a/one")]),
         ("below-link", vec![tree().symlink("t/run", "/t/a"), new().file("t/run/pid", "7")]),
         (
@@ -166,7 +167,7 @@ fn shapes_unpack_as_with_umoci(user: User) {
         let layers: Vec<&[u8]> = std::iter::once(&base).chain(&layers).map(Vec::as_slice).collect();
         app.layout.add(name, json!({"Cmd": ["sleep", "600"], "gzip": index % 2 == 1}), &layers);
         let image = app.layout.name(name);
-        let expected = app.folder.join(name);
+        let expected = app.directory.join(name);
         run(Command::new("umoci").args(["raw", "unpack", "--image", &image[4..]]).arg(&expected), TIMEOUT)
             .expect_success();
         let script = format!("export PATH=/bin LC_ALL=C; cd /t; {LISTING}");
@@ -299,7 +300,7 @@ fn bad_images_are_refused_and_the_old_version_keeps_running() {
     app.add_site("good");
     app.deploy("good").expect_success();
     let base = Layer::busybox().bytes();
-    let outside = app.folder.join("outside");
+    let outside = app.directory.join("outside");
     let short = Layer::new().file("big", [1; 9_000]).bytes()[..4_000].to_vec();
     let cases = [
         ("short", web_server(), short, "ends early"),
@@ -331,19 +332,20 @@ fn bad_images_are_refused_and_the_old_version_keeps_running() {
     let error = app.deploy("forged").refused();
     assert!(error.contains("digest"), "{error}");
     app.write("big", "");
-    fs::File::options().write(true).open(app.folder.join("big")).unwrap().set_len(5 << 30).unwrap();
+    fs::File::options().write(true).open(app.directory.join("big")).unwrap().set_len(5 << 30).unwrap();
     let error = app.skein(&["deploy", "--copy", "--", "true"]).refused();
     assert!(error.contains("2 GiB") && error.contains(".dockerignore"), "{error}");
     assert_eq!(app.page(), "good");
 
-    let through_link = Layer::new().symlink("l", app.folder.to_str().unwrap()).file("l/outside", "x").bytes();
+    let through_link =
+        Layer::new().symlink("l", app.directory.to_str().unwrap()).file("l/outside", "x").bytes();
     app.layout.add("through", web_server(), &[&base, &through_link]);
     app.deploy("through");
     assert!(!outside.exists());
 }
 
 #[test]
-fn copies_of_a_folder_are_private_and_leave_out_what_is_ignored() {
+fn copies_of_a_directory_are_private_and_leave_out_what_is_ignored() {
     require!(root);
     let app = App::new("copied");
     app.write(".dockerignore", "\u{feff}*.key\r\n");
@@ -354,7 +356,7 @@ fn copies_of_a_folder_are_private_and_leave_out_what_is_ignored() {
         let page = app.cluster.get("copied", &format!("{region}-1"), "/").text();
         assert_eq!(page, format!("{region} fly.toml pid run.sh\n"));
     }
-    assert!(!app.folder.join("pid").exists());
+    assert!(!app.directory.join("pid").exists());
     let in_place = app.skein(&["deploy", "--", "python3", "-m", "http.server", "8080"]);
     assert!(in_place.stderr.contains("2 Machines share the app's directory; --build"), "{in_place:#?}");
     assert!(app.page().contains("secret.key"));

@@ -11,8 +11,8 @@ use crate::support::cluster::json_string;
 use crate::support::process::{ChildGuard, run, signal};
 use crate::support::{Cluster, TIMEOUT, eventually};
 
-fn write_config(folder: &Path, release: &str) -> String {
-    let file = folder.join("fly.toml");
+fn write_config(directory: &Path, release: &str) -> String {
+    let file = directory.join("fly.toml");
     let toml = format!(
         "app = \"hello\"\n[deploy]\nrelease_command = {release:?}\nrelease_command_timeout = \"2s\"\n\
          [http_service]\ninternal_port = 8080\n"
@@ -77,8 +77,8 @@ fn flood_of_log_lines_is_bounded_on_disk_and_in_the_answer() {
     assert_eq!(lines.len(), 1_000);
     assert!(lines[998].ends_with("\u{fffd}\u{fffd} odd"), "{:?}", lines[998]);
     cluster.get("hello", "iad-1", "/");
-    let folder = cluster.data_dir("iad-1");
-    let size = run(std::process::Command::new("du").arg("-sk").arg(folder.parent().unwrap()), TIMEOUT)
+    let directory = cluster.data_dir("iad-1");
+    let size = run(std::process::Command::new("du").arg("-sk").arg(directory.parent().unwrap()), TIMEOUT)
         .expect_success();
     let kilobytes: u64 = size.split_whitespace().next().unwrap().parse().unwrap();
     assert!(kilobytes < 20_000, "40 MB of lines are {kilobytes} kB on disk");

@@ -6,7 +6,7 @@ use serde_json::json;
 use skein_cluster::identity::Identity;
 
 use crate::support::cluster::{TestEnvironment, json_string};
-use crate::support::servers::{first_node, folder_of, joined_node, skein_at};
+use crate::support::servers::{directory_of, first_node, joined_node, skein_at};
 use crate::support::{Cluster, TIMEOUT, eventually};
 
 #[test]
@@ -15,7 +15,8 @@ fn files_of_a_stolen_server_are_of_no_use_after_the_keys_were_replaced() {
     let iad = first_node(&environment, "");
     let lhr = joined_node(&environment, &iad, "lhr");
     let stolen = joined_node(&environment, &iad, "syd");
-    let identity = |region| Identity::load(&folder_of(&environment, region).join("data")).unwrap().unwrap();
+    let identity =
+        |region| Identity::load(&directory_of(&environment, region).join("data")).unwrap().unwrap();
     let skein = |line: &str| skein_at(&environment, &iad, &line.split(' ').collect::<Vec<_>>());
     for line in ["apps create shop", "secrets set GREETING=welcome -a shop", "node token"] {
         skein(line).expect_success();
@@ -41,7 +42,8 @@ fn files_of_a_stolen_server_are_of_no_use_after_the_keys_were_replaced() {
     assert_eq!(skein("node token list --json").expect_success().trim(), "[]");
     // A later node has only the new key, and a restarted one finds the others again.
     lhr.terminate();
-    let _lhr = crate::support::node::Node::start_in(&environment, &folder_of(&environment, "lhr"), "lhr", "");
+    let _lhr =
+        crate::support::node::Node::start_in(&environment, &directory_of(&environment, "lhr"), "lhr", "");
     let _nrt = joined_node(&environment, &iad, "nrt");
     assert_eq!(identity("nrt").data_key().all(), [new.data_key]);
     let config = json!({"init": {"exec": ["sh", "-c", "echo $GREETING; exec sleep 1000"]}});
@@ -51,7 +53,7 @@ fn files_of_a_stolen_server_are_of_no_use_after_the_keys_were_replaced() {
             .filter(|logs| !logs.contains("welcome"))
             .map_or(Ok(()), Err)
     });
-    let log = fs::read_to_string(folder_of(&environment, "lhr").join("node.log")).unwrap();
+    let log = fs::read_to_string(directory_of(&environment, "lhr").join("node.log")).unwrap();
     assert!(!log.contains("keys are not current"), "{log}");
 }
 

@@ -15,10 +15,10 @@ use crate::support::{Cluster, Reply, Request, TIMEOUT, eventually};
 fn organization_token_cannot_set_machine_user_or_external_address() {
     require!(root);
     let environment = TestEnvironment::new();
-    let folder = environment.path().join("node");
-    fs::create_dir(&folder).unwrap();
-    allow_all_users(&folder);
-    let node = Node::start(&environment, &folder, "bootstrap = true");
+    let directory = environment.path().join("node");
+    fs::create_dir(&directory).unwrap();
+    allow_all_users(&directory);
+    let node = Node::start(&environment, &directory, "bootstrap = true");
     node.call_as_operator("POST", "/skein/v1/orgs", json!({"slug": "acme", "name": "Acme"}));
     node.call_as_operator("POST", "/v1/apps", json!({"name": "web", "org_slug": "acme"}));
     let tenant = json_string(

@@ -109,8 +109,8 @@ fn wait_for_all_data(node: &Node, stored: &Value) {
 }
 
 fn archives() -> Vec<PathBuf> {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released");
-    let files = fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path());
+    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released");
+    let files = fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path());
     files.filter(|file| file.to_string_lossy().ends_with(".tar.gz")).collect()
 }
 
@@ -121,13 +121,13 @@ fn data_directories_of_earlier_releases_load_completely() {
     assert!(!archives.is_empty());
     for archive in archives {
         let environment = TestEnvironment::new();
-        let folder = environment.path().join("released");
-        fs::create_dir(&folder).unwrap();
-        allow_all_users(&folder);
-        run(Command::new("tar").args(["xzf"]).arg(&archive).arg("-C").arg(&folder), COMMAND_TIMEOUT)
+        let directory = environment.path().join("released");
+        fs::create_dir(&directory).unwrap();
+        allow_all_users(&directory);
+        run(Command::new("tar").args(["xzf"]).arg(&archive).arg("-C").arg(&directory), COMMAND_TIMEOUT)
             .expect_success();
-        let read = |name: &str| fs::read_to_string(folder.join(name)).unwrap();
-        let node = Node::start(&environment, &folder, "");
+        let read = |name: &str| fs::read_to_string(directory.join(name)).unwrap();
+        let node = Node::start(&environment, &directory, "");
         wait_for_all_data(&node, &serde_json::from_str(&read("facts.json")).unwrap());
         let own = read("acme.token");
         let reader = read("acme-ro.token");
@@ -150,12 +150,12 @@ fn data_directories_of_earlier_releases_load_completely() {
 #[test]
 fn restarted_node_has_all_stored_data() {
     let environment = TestEnvironment::new();
-    let folder = environment.path().join("made");
-    fs::create_dir(&folder).unwrap();
-    allow_all_users(&folder);
-    let node = Node::start(&environment, &folder, "bootstrap = true\nbase_domain = \"apps.example.net\"");
+    let directory = environment.path().join("made");
+    fs::create_dir(&directory).unwrap();
+    allow_all_users(&directory);
+    let node = Node::start(&environment, &directory, "bootstrap = true\nbase_domain = \"apps.example.net\"");
     for (name, token) in populate(&node) {
-        fs::write(folder.join(name), token).unwrap();
+        fs::write(directory.join(name), token).unwrap();
     }
     add_notes(&node);
     add_releases(&environment, &node);
@@ -168,14 +168,14 @@ fn restarted_node_has_all_stored_data() {
     let facts = facts_of(&node);
     assert_eq!(facts[NOTES], "sésame\nkept\n");
     node.stop();
-    fs::write(folder.join("facts.json"), serde_json::to_vec_pretty(&facts).unwrap()).unwrap();
+    fs::write(directory.join("facts.json"), serde_json::to_vec_pretty(&facts).unwrap()).unwrap();
     if let Some(release) = env("SKEIN_RELEASE") {
         let archive = format!("{}/tests/released/{release}.tar.gz", env!("CARGO_MANIFEST_DIR"));
         let files = ["data", "facts.json", "acme.token", "acme-ro.token"];
-        run(Command::new("tar").args(["czf", &archive, "-C"]).arg(&folder).args(files), COMMAND_TIMEOUT)
+        run(Command::new("tar").args(["czf", &archive, "-C"]).arg(&directory).args(files), COMMAND_TIMEOUT)
             .expect_success();
     }
-    let restarted = Node::start(&environment, &folder, "");
+    let restarted = Node::start(&environment, &directory, "");
     wait_for_all_data(&restarted, &facts);
     restarted.stop();
 }

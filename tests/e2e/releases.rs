@@ -303,7 +303,7 @@ fn verbs_scale_and_change_an_app() {
     app.write("sent", &bytes);
     app.skein(&["ssh", "sftp", "put", "sent", "/tmp/a b;"]).expect_success();
     app.skein(&["ssh", "sftp", "get", "/tmp/a b;", "received"]).expect_success();
-    assert!(fs::read(app.folder.join("received")).unwrap() == bytes);
+    assert!(fs::read(app.directory.join("received")).unwrap() == bytes);
     assert!(app.skein(&["ssh", "sftp", "get", "/missing"]).refused().contains("no file"));
     assert_eq!(
         app.skein(&["ssh", "console", "--pty=false", "-C", "printenv FLY_VM_MEMORY_MB"]).expect_success(),

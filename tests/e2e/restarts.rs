@@ -1,20 +1,20 @@
 //! What clients see when a node on a server restarts, crashes or stays down.
 
-use crate::support::rig::{Computer, Rig};
+use crate::support::rig::{Host, Rig};
 use crate::support::streams_app::{self, CURL};
 
 const SETTINGS: &str = "drain_ms = 100000\ndns.public_bind = 'OWN_IP:53'\npublic_addresses = ['OWN_IP']
 [addresses]\nshared_v4 = '10.66.1.1'\nv4 = ['10.66.1.0/28']";
 
-fn signal(server: &Computer, name: &str) {
+fn signal(server: &Host, name: &str) {
     server.sh(&format!("kill -{name} $(cat /run/skein.pid)")).expect_success();
 }
 
-fn wait_for_end(server: &Computer) {
+fn wait_for_end(server: &Host) {
     server.until("[ ! -e /proc/$(cat /run/skein.pid) ]");
 }
 
-fn wait_until_kept(server: &Computer, port: u16) {
+fn wait_until_kept(server: &Host, port: u16) {
     server.until(&format!("ss -Hlnptu sport = {port} | grep socket-keeper"));
 }
 

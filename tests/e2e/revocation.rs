@@ -174,7 +174,7 @@ fn node_that_is_cut_off_refuses_organizations_and_lets_the_operator_repair_it() 
 }
 
 #[test]
-fn node_that_is_alive_but_behind_the_registry_can_be_drained() {
+fn node_that_is_alive_but_behind_the_cluster_store_can_be_drained() {
     let environment = TestEnvironment::new();
     let first = first_node(&environment, "");
     let behind = joined_node(&environment, &first, "lhr");

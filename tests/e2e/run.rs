@@ -14,8 +14,9 @@ fn skein_run(environment: &TestEnvironment, options: &[&str], script: &str) -> C
     command
 }
 
-fn names_in(folder: &std::path::Path, prefix: &str) -> Vec<String> {
-    let names = fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap());
+fn names_in(directory: &std::path::Path, prefix: &str) -> Vec<String> {
+    let names =
+        fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap());
     names.filter(|name| name.starts_with(prefix)).collect()
 }
 

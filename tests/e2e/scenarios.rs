@@ -18,8 +18,8 @@ const NODE_DIES: &str = "title = \"A server dies\"\n\
      duration = \"5s\"\n[[load]]\nrate = \"20/s\"\nfrom = [\"iad\"]\n\
      [[fault]]\nat = \"1s\"\nfor = \"2s\"\ninject = \"kill lhr-1\"\n";
 
-fn write(folder: &Path, name: &str, text: &str) -> String {
-    let path = folder.join(name);
+fn write(directory: &Path, name: &str, text: &str) -> String {
+    let path = directory.join(name);
     fs::write(&path, text).unwrap();
     path.to_str().unwrap().to_owned()
 }
@@ -110,8 +110,8 @@ fn wrong_scenario_or_option_is_refused_before_anything_starts() {
 #[test]
 fn running_cluster_is_whole_again_after_any_end_of_a_scenario() {
     let cluster = Cluster::up(&["--regions", "iad,lhr"]);
-    let folder = cluster.environment.path();
-    let elsewhere = write(folder, "elsewhere.toml", "title = \"a\"\ncluster = { regions = [\"syd\"] }\n");
+    let directory = cluster.environment.path();
+    let elsewhere = write(directory, "elsewhere.toml", "title = \"a\"\ncluster = { regions = [\"syd\"] }\n");
     let result = cluster.skein(&["chaos", "run", &elsewhere]);
     assert_eq!(result.status.code(), Some(3), "{result:#?}");
     assert!(
@@ -122,7 +122,7 @@ fn running_cluster_is_whole_again_after_any_end_of_a_scenario() {
     let long = "title = \"Much is broken for long\"\ncluster = { regions = [\"iad\", \"lhr\"] }\n\
                 [[fault]]\nat = \"0s\"\nfor = \"10m\"\ninject = \"pause lhr-1\"\n\
                 [[step]]\nat = \"0s\"\nrun = \"machines cordon hello iad\"\n";
-    let long = write(folder, "long.toml", long);
+    let long = write(directory, "long.toml", long);
     for end in ["INT", "KILL"] {
         let mut command = cluster.environment.command();
         command.args(["--cluster", cluster.name(), "chaos", "run", &long]);

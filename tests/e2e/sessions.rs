@@ -52,7 +52,7 @@ fn files_are_copied_without_programs_in_the_image() {
     require!(root);
     require!("busybox");
     let busybox = std::fs::read(crate::support::process::program("busybox").unwrap()).unwrap();
-    let app = app_with_dump("bare", Layer::new().folder("bin").program("bin/sleep", busybox));
+    let app = app_with_dump("bare", Layer::new().directory("bin").program("bin/sleep", busybox));
     app.sh("skein ssh sftp put dump '/a b'; skein ssh sftp get '/a b' back; cmp dump back").expect_success();
     for (line, message) in
         [("put dump '/a b'", "exists"), ("get /missing lost", "/missing"), ("get /bin lost", "/bin")]
@@ -60,7 +60,7 @@ fn files_are_copied_without_programs_in_the_image() {
         let error = app.sh(&format!("skein ssh sftp {line}")).refused();
         assert!(error.contains(message), "{line}: {error}");
     }
-    assert!(!app.folder.join("lost").exists());
+    assert!(!app.directory.join("lost").exists());
 }
 
 #[test]

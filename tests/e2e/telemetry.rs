@@ -21,9 +21,9 @@ fn up(args: &[&str]) -> (Cluster, Collector) {
 
 /// Deploys an app with a Machine in iad, and returns its id. `settings` follow the app's name in its `fly.toml`.
 fn deploy(cluster: &Cluster, app: &str, settings: &str, more: &[&str]) -> String {
-    let folder = cluster.environment.path().join(app);
-    fs::create_dir_all(&folder).unwrap();
-    let config = folder.join("fly.toml");
+    let directory = cluster.environment.path().join(app);
+    fs::create_dir_all(&directory).unwrap();
+    let config = directory.join("fly.toml");
     fs::write(&config, format!("app = \"{app}\"\nprimary_region = \"iad\"\n{settings}")).unwrap();
     let args = ["deploy", "-c", config.to_str().unwrap(), "--regions", "iad"];
     cluster.skein(&[&args, more].concat()).expect_success();

@@ -24,10 +24,10 @@ impl Server {
     fn start() -> Option<Self> {
         crate::support::runs_as_root().then_some(())?;
         let environment = TestEnvironment::new();
-        let folder = environment.path().join("node");
-        fs::create_dir(&folder).unwrap();
+        let directory = environment.path().join("node");
+        fs::create_dir(&directory).unwrap();
         allow_all_users(environment.path());
-        let node = Node::start(&environment, &folder, CONFIG);
+        let node = Node::start(&environment, &directory, CONFIG);
         node.call_as_operator("POST", "/v1/apps", json!({"name": "web", "org_slug": "personal"}));
         let token = node.call_as_operator("POST", "/skein/v1/tokens", json!({"org": "personal"}));
         Some(Self { node, tenant: json_string(&token["token"]), environment })
@@ -37,9 +37,9 @@ impl Server {
     fn restart(self, meanwhile: impl FnOnce()) -> Self {
         self.node.terminate();
         meanwhile();
-        let folder = self.environment.path().join("node");
+        let directory = self.environment.path().join("node");
         let config = format!("{CONFIG}\nadopt_grace_ms = 60000");
-        Self { node: Node::start(&self.environment, &folder, &config), ..self }
+        Self { node: Node::start(&self.environment, &directory, &config), ..self }
     }
 
     fn as_tenant(&self, path: &str, body: Value) -> Reply {
@@ -204,8 +204,8 @@ fn program_cannot_change_metadata_by_which_a_policy_selects() {
 #[test]
 fn machine_cannot_read_the_configuration_of_its_node() {
     let Some(server) = Server::start() else { return };
-    let folder = server.environment.path().join("node");
-    let [config, new, other] = ["node.toml", "node.toml.new", "other"].map(|name| folder.join(name));
+    let directory = server.environment.path().join("node");
+    let [config, new, other] = ["node.toml", "node.toml.new", "other"].map(|name| directory.join(name));
     fs::write(&other, "public").unwrap();
     let read = format!("cat {} {}", config.display(), other.display());
     let [root, nobody] = ["root", ""].map(|user| server.create(sleeper(user, json!({}))));

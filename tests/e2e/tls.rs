@@ -84,8 +84,8 @@ fn every_edge_has_a_trusted_certificate_and_resumes_sessions() {
 #[test]
 fn imported_certificate_is_served_at_every_edge_until_removed() {
     let cluster = Cluster::up(&["--regions", "iad,lhr"]);
-    let folder = concat!(env!("CARGO_MANIFEST_DIR"), "/cluster/src/certificates/import/testdata");
-    let file = |name: &str| format!("{folder}/{name}");
+    let directory = concat!(env!("CARGO_MANIFEST_DIR"), "/cluster/src/certificates/import/testdata");
+    let file = |name: &str| format!("{directory}/{name}");
     let import = |host: &str, fullchain: &str, key: &str| {
         let fullchain = file(fullchain);
         let key = file(key);

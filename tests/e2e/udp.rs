@@ -29,9 +29,9 @@ while True:
 /// Deploys the app `echo` in the regions, and returns its endpoints of all edges. `limits` is the table with the
 /// limits of its service.
 pub(crate) fn deploy_echo(cluster: &Cluster, regions: &str, limits: &str) -> Vec<SocketAddr> {
-    let folder = cluster.environment.path().join("echo");
-    fs::create_dir_all(&folder).unwrap();
-    let config = folder.join("fly.toml");
+    let directory = cluster.environment.path().join("echo");
+    fs::create_dir_all(&directory).unwrap();
+    let config = directory.join("fly.toml");
     let toml = "app = \"echo\"\nprimary_region = \"iad\"\n[[services]]\nprotocol = \"udp\"\ninternal_port = 5000\n\
                 [[services.ports]]\nport = 5000\n";
     fs::write(&config, format!("{toml}{limits}")).unwrap();

@@ -78,11 +78,11 @@ fn deferred_update_cannot_mount_the_volume_of_another_app() {
 #[test]
 fn node_that_answers_is_not_removed_although_gossip_says_it_is_dead() {
     let environment = TestEnvironment::new();
-    let [first_folder, second_folder] = [(); 2].map(|()| tempfile::tempdir().unwrap());
-    let first = Node::start(&environment, first_folder.path(), "bootstrap = true");
+    let [first_directory, second_directory] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let first = Node::start(&environment, first_directory.path(), "bootstrap = true");
     let token = first.call_as_operator("POST", "/skein/v1/join_tokens", json!({}));
     let join = format!("join = {}", token["token"]);
-    let start_second = || Node::start_in(&environment, second_folder.path(), "lhr", &join);
+    let start_second = || Node::start_in(&environment, second_directory.path(), "lhr", &join);
     drop(start_second());
     eventually("the second node counts as dead", TIMEOUT, || {
         let nodes = first.call_as_operator("GET", "/skein/v1/nodes", json!({}));

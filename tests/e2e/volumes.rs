@@ -58,9 +58,10 @@ fn snapshot_is_consistent_and_can_be_restored_as_a_volume() {
     let mounts = json!([{"volume": volume["id"], "path": "/data"}]);
     let body = json!({"config": {"init": {"exec": ["sh", "-c", script]}, "mounts": mounts}}).to_string();
     let machine = cluster.api("POST", "/v1/apps/shop/machines").body(body).expect_success().json();
-    let folder = cluster.data_dir("lhr-1").join("volumes");
+    let directory = cluster.data_dir("lhr-1").join("volumes");
     let number = |volume: &str, file: &str| -> Result<u64, String> {
-        let text = fs::read_to_string(folder.join(volume).join(file)).map_err(|error| error.to_string())?;
+        let text =
+            fs::read_to_string(directory.join(volume).join(file)).map_err(|error| error.to_string())?;
         text.trim().parse().map_err(|_| format!("{file}: {text:?}"))
     };
     let id = json_string(&volume["id"]);
@@ -83,7 +84,7 @@ fn snapshot_is_consistent_and_can_be_restored_as_a_volume() {
     let forked = cluster.skein_json(&["volumes", "fork", &id, "-a", "shop", "--json"]);
     for copy in [&restored, &forked] {
         let copy = json_string(&copy["id"]);
-        let read = |file| fs::read_to_string(folder.join(&copy).join(file)).unwrap();
+        let read = |file| fs::read_to_string(directory.join(&copy).join(file)).unwrap();
         let a = read("a");
         let b = read("b");
         // A file is briefly empty while it is being written.

@@ -219,7 +219,7 @@ impl Graph {
     }
 
     /// Returns the directory of each crate of the workspace, by its name.
-    pub(crate) fn folders(&self) -> BTreeMap<String, PathBuf> {
+    pub(crate) fn directories(&self) -> BTreeMap<String, PathBuf> {
         let manifest = |id: &String| PathBuf::from(self.packages[id]["manifest_path"].as_str().unwrap());
         self.members.iter().map(|id| (self.name(id), manifest(id).parent().unwrap().to_owned())).collect()
     }

@@ -15,8 +15,8 @@ const MAX_CYCLE_FILES: usize = 2;
 #[test]
 fn import_cycles_of_a_crate_have_at_most_two_files() {
     let mut found = String::new();
-    for (name, folder) in Graph::read().folders() {
-        let graph = ModuleGraph::read(&folder.join("src"));
+    for (name, directory) in Graph::read().directories() {
+        let graph = ModuleGraph::read(&directory.join("src"));
         for cycle in graph.cycles().iter().filter(|cycle| cycle.len() > MAX_CYCLE_FILES) {
             found += &format!("\n{name}:\n");
             for file in cycle {
@@ -42,7 +42,7 @@ fn architecture_says_what_each_package_of_the_design_does() {
 #[test]
 fn architecture_says_what_belongs_in_each_crate() {
     let architecture = include_str!("../../docs/ARCHITECTURE.md");
-    for name in Graph::read().folders().keys() {
+    for name in Graph::read().directories().keys() {
         assert!(architecture.contains(&format!("\n| [`{name}`](")), "{name} has no row");
     }
 }

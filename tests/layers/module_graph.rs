@@ -24,22 +24,22 @@ struct Module {
 }
 
 impl ModuleGraph {
-    /// Reads the crate whose source is in `folder`.
-    pub(crate) fn read(folder: &Path) -> Self {
-        Self::of(|file| fs::read_to_string(folder.join(file)).ok())
+    /// Reads the crate whose source is in `directory`.
+    pub(crate) fn read(directory: &Path) -> Self {
+        Self::of(|file| fs::read_to_string(directory.join(file)).ok())
     }
 
     /// Begins with the root file, and follows the declarations of modules. `source` returns the text of a file.
     fn of(source: impl Fn(&str) -> Option<String>) -> Self {
         let mut modules = BTreeMap::new();
         let mut unread = vec![("crate".to_owned(), ["lib.rs", "main.rs"].map(str::to_owned), String::new())];
-        while let Some((path, candidates, folder)) = unread.pop() {
+        while let Some((path, candidates, directory)) = unread.pop() {
             let found = candidates.iter().find_map(|file| Some((file, source(file)?)));
             let (file, text) =
                 found.unwrap_or_else(|| panic!("there is no file {}", candidates.join(" or ")));
             let parsed = Parsed::of(&tokens(&text));
             for name in parsed.declared {
-                let file = format!("{folder}{name}");
+                let file = format!("{directory}{name}");
                 let candidates = [format!("{file}.rs"), format!("{file}/mod.rs")];
                 unread.push((format!("{path}::{name}"), candidates, file + "/"));
             }

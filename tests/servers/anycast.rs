@@ -1,13 +1,13 @@
 //! Three servers announce one prefix to a router, each with BIRD.
 
-use crate::support::rig::{Computer, Rig};
+use crate::support::rig::{Host, Rig};
 use crate::support::{TIMEOUT, eventually, now};
 
 const SETTINGS: &str = r#"addresses = { shared_v4 = "198.51.100.1", v4 = ["198.51.100.0/24"], v6 = "2001:db8:7::/64" }
 anycast = { bird_socket = "/run/bird.ctl", withdraw_ms = 2000 }"#;
 const BIRD: &str = "bird -f -c /root/bird.conf -s /run/bird.ctl";
 
-pub(crate) fn deploy_shop(laptop: &Computer, regions: &str) {
+pub(crate) fn deploy_shop(laptop: &Host, regions: &str) {
     laptop.write(
         "/srv/fly.toml",
         "app = \"shop\"\n[build]\nimage = \"skein/hello\"\n[http_service]\ninternal_port = 8080\n",
@@ -16,9 +16,9 @@ pub(crate) fn deploy_shop(laptop: &Computer, regions: &str) {
 }
 
 /// Starts a router that prefers lhr to iad to syd, and a client behind it.
-fn start_router(rig: &Rig) -> (Computer, Computer) {
-    let router = rig.computer("router", 1);
-    let client = rig.computer("client", 101);
+fn start_router(rig: &Rig) -> (Host, Host) {
+    let router = rig.host("router", 1);
+    let client = rig.host("client", 101);
     let mut config = "router id 10.66.0.1; protocol device {}\n".to_owned();
     for (channel, network) in [("ipv4", "10.66.0."), ("ipv6", "fd66::")] {
         config += &format!("protocol kernel {{ {channel} {{ export all; }}; }}\n");
@@ -42,7 +42,7 @@ fn start_router(rig: &Rig) -> (Computer, Computer) {
 
 /// Waits until the edge in `region` serves the client at an address, and prints how long that took.
 #[track_caller]
-fn expect_edge(client: &Computer, address: &str, region: &str, after: &str) {
+fn expect_edge(client: &Host, address: &str, region: &str, after: &str) {
     let request = format!(
         "curl -sSf -m 0.5 -o /dev/null -w '%header{{fly-request-id}}' -H 'host: shop.apps.example.net' http://{address}/"
     );

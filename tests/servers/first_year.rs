@@ -27,7 +27,7 @@ fn three_commands_give_https_and_the_cluster_outlives_an_upgrade_and_its_servers
     let key = back_up(&world);
     replace_the_keys(&world, &servers);
     let mut former = servers;
-    former.iter_mut().for_each(|server| server.computer.power_off());
+    former.iter_mut().for_each(|server| server.host.power_off());
     restore(&world, &key, &mut former[1]);
 }
 
@@ -65,7 +65,7 @@ fn set_up(world: &World, servers: &[Server; 3]) {
     eprintln!("from empty servers to HTTPS at each: {:.0?}", now() - began);
     assert!(now() - began < std::time::Duration::from_secs(120));
 
-    assert!(lhr.computer.sh("cat /var/log/systemctl").expect_success().contains("enable skein\n"));
+    assert!(lhr.host.sh("cat /var/log/systemctl").expect_success().contains("enable skein\n"));
     let records = world.run(&format!("skein certs setup {SHOP}"));
     assert!(
         addresses(servers).iter().all(|ip| records.contains(ip)) && !records.contains("203.0.113"),
@@ -118,7 +118,7 @@ fn use_the_api_with_tls(world: &World, servers: &[Server; 3]) {
 }
 
 fn upgrade_under_load(world: &World, servers: &[Server; 3]) {
-    let machines = || servers.each_ref().map(|server| server.computer.sh("pgrep httpd").expect_success());
+    let machines = || servers.each_ref().map(|server| server.host.sh("pgrep httpd").expect_success());
     let before = machines();
     world.laptop.write("/root/load.py", include_str!("load.py"));
     world.laptop.daemon("load", &format!("python3 /root/load.py {}", addresses(servers).join(" ")));
@@ -136,7 +136,7 @@ fn upgrade_under_load(world: &World, servers: &[Server; 3]) {
     for server in servers {
         let running =
             "sha256sum < /proc/$(sed -n 's/.*\"pid\": \\([0-9]*\\).*/\\1/p' /var/lib/skein/bound.json)/exe";
-        assert_eq!(server.computer.sh(running).expect_success(), wanted);
+        assert_eq!(server.host.sh(running).expect_success(), wanted);
     }
     assert_eq!(machines(), before, "the Machines have kept running");
     assert!(world.run("skein logs -a shop --no-tail").contains("opened in lhr"), "logs outlast the restart");
@@ -197,11 +197,11 @@ fn restore(world: &World, key: &str, former: &mut Server) {
     assert!(world.run("skein deploy").contains("of which 0 bytes were sent"), "the cluster has the image");
 
     // A former node returns, and finds a new one at the address of its first peer.
-    servers[0].computer.sh("ip addr add 10.66.0.10/24 dev eth0").expect_success();
-    servers[0].computer.sh("nft 'table ip nat { chain in { type nat hook prerouting priority -100; ip daddr 10.66.0.10 dnat to 10.66.0.40; }; }'").expect_success();
-    world.rig.power_on(&mut former.computer);
-    former.computer.sh("sed -e '/^root =/d' -e 's/^log = .*//' -e '1i log = \"skein_cluster=debug\"' /own/etc/skein/node.toml > /root/node.toml").expect_success();
-    former.computer.daemon("skein", "skein node run --config /root/node.toml");
-    former.computer.until("grep 'backhaul dial failed.*certificate' /var/log/skein");
+    servers[0].host.sh("ip addr add 10.66.0.10/24 dev eth0").expect_success();
+    servers[0].host.sh("nft 'table ip nat { chain in { type nat hook prerouting priority -100; ip daddr 10.66.0.10 dnat to 10.66.0.40; }; }'").expect_success();
+    world.rig.power_on(&mut former.host);
+    former.host.sh("sed -e '/^root =/d' -e 's/^log = .*//' -e '1i log = \"skein_cluster=debug\"' /own/etc/skein/node.toml > /root/node.toml").expect_success();
+    former.host.daemon("skein", "skein node run --config /root/node.toml");
+    former.host.until("grep 'backhaul dial failed.*certificate' /var/log/skein");
     assert_eq!(world.laptop.json("skein node list --json").as_array().unwrap().len(), 3);
 }

@@ -8,25 +8,25 @@ fn commands_for_other_nodes_succeed(others: &[&str]) {
     require!("sshd", "ssh", "sudo");
     let world = World::new();
     let first = world.server(10);
-    first.computer.sh("mount -t tmpfs -o size=200m,mode=755 disk /var/lib").expect_success();
+    first.host.sh("mount -t tmpfs -o size=200m,mode=755 disk /var/lib").expect_success();
     world.init(&first);
     let _others = Vec::from_iter(others.iter().zip([20, 30]).map(|(region, number)| {
         let server = world.server(number);
-        server.computer.sh("mount -t tmpfs -o size=200m,mode=755 disk /var/lib").expect_success();
+        server.host.sh("mount -t tmpfs -o size=200m,mode=755 disk /var/lib").expect_success();
         world.run(&format!("skein server add root@{} --region {region}", server.ip));
         server
     }));
     streams_app::deploy(&world.laptop, "--regions lhr");
     if others.len() == 1 {
         first
-            .computer
+            .host
             .sh("fallocate -l $(($(df --output=avail /var/lib | tail -n 1) - 4000))K /var/lib/most")
             .expect_success();
         world.laptop.until("skein node list | grep 'lhr-1.*leader'");
     }
 
-    first.computer.sh("! cat /dev/zero > /var/lib/rest").expect_success();
-    first.computer.until("skein node list | grep 'its disk is full'");
+    first.host.sh("! cat /dev/zero > /var/lib/rest").expect_success();
+    first.host.until("skein node list | grep 'its disk is full'");
 
     world.run("skein secrets set KEY=new -a web; cd /home/web; date > new; skein deploy --regions lhr");
     assert!(world.run("skein ssh console -a web -C env").contains("KEY=new"));

@@ -66,7 +66,7 @@ fn clients_get_the_nearest_living_edge() {
         expect(&format!("@{} +tcp +subnet=81.2.69.0/24 {shop}", server.ip()), "10.66.0.20");
     }
 
-    let resolver = rig.computer("resolver", 2);
+    let resolver = rig.host("resolver", 2);
     resolver.write("/root/unbound.conf", UNBOUND);
     resolver.write("/root/parent.zone", PARENT);
     resolver.sh("ip route add default dev eth0").expect_success();

@@ -29,18 +29,18 @@ fn network_that_would_not_work_is_named_before_and_after_a_join() {
         &["iad-1 does not reach lhr-1 at 10.66.0.20:4281", "open UDP port 51820 of lhr-1"],
     );
     lhr.firewall("");
-    iad.computer.sh("ip link set eth0 mtu 1260").expect_success();
+    iad.host.sh("ip link set eth0 mtu 1260").expect_success();
     world.refused("skein node check", &["from iad-1 to lhr-1 carries packets of about 1240 bytes"]);
-    iad.computer.sh("ip link set eth0 mtu 1400").expect_success();
+    iad.host.sh("ip link set eth0 mtu 1400").expect_success();
     assert!(world.run("skein node check").contains("1400"));
 
-    lhr.computer.sh("ip addr flush dev eth0; ip addr add 10.66.0.25/24 dev eth0").expect_success();
+    lhr.host.sh("ip addr flush dev eth0; ip addr add 10.66.0.25/24 dev eth0").expect_success();
     let moved = world.run("skein server add root@10.66.0.25 --region lhr");
     assert!(moved.contains("moves to 10.66.0.25") && moved.contains(" NS "), "{moved}");
     world.laptop.until("dig +short @10.66.0.25 lhr-1.ns.apps.example.net | grep -x 10.66.0.25");
     world.run("skein node check");
 
-    iad.computer.power_off();
+    iad.host.power_off();
     assert_eq!(json_string(&world.laptop.json("skein status --json")["status"]["node"]), "lhr-1");
     world.laptop.until("skein node list | grep 'iad-1.*dead'");
     world.refused("skein server upgrade", &["iad-1 is dead"]);

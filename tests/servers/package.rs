@@ -22,23 +22,25 @@ fn package_installs_in_a_fresh_debian_and_runs_a_cluster() {
     require!("debootstrap", "dpkg-deb", "apt-get");
     run_alone();
     let environment = TestEnvironment::new();
-    let folder = environment.path();
+    let directory = environment.path();
     let timeout = Duration::from_secs(900);
     match env("SKEIN_PACKAGE") {
-        Some(package) => drop(std::fs::copy(package, folder.join("skein.deb")).unwrap()),
+        Some(package) => drop(std::fs::copy(package, directory.join("skein.deb")).unwrap()),
         None => {
             let mut pack = Command::new(Path::new(env!("CARGO_MANIFEST_DIR")).join("packaging/pack"));
-            run(pack.arg(SKEIN).arg(folder).env("SKEIN_COMPRESSION", "1"), timeout).expect_success();
+            run(pack.arg(SKEIN).arg(directory).env("SKEIN_COMPRESSION", "1"), timeout).expect_success();
         }
     }
     // The same release and mirror as this host's.
     let bootstrap = r#". /etc/os-release; mirror=$(apt-get indextargets --format '$(REPO_URI)' "Codename: $VERSION_CODENAME" | head -n 1)
         debootstrap --variant=minbase --include=systemd "$VERSION_CODENAME" "$0/root" "$mirror""#;
-    run(Command::new("unshare").args(["--mount", "sh", "-ec", bootstrap]).arg(folder), timeout)
+    run(Command::new("unshare").args(["--mount", "sh", "-ec", bootstrap]).arg(directory), timeout)
         .expect_success();
 
     let mut install = Command::new("unshare");
-    install.args(["--mount", "--net", "--pid", "--fork", "--kill-child", "sh", "-ec", INSTALL]).arg(folder);
+    install
+        .args(["--mount", "--net", "--pid", "--fork", "--kill-child", "sh", "-ec", INSTALL])
+        .arg(directory);
     let result = run(install.env_clear().env("HOME", "/root").env("PATH", "/usr/sbin:/usr/bin"), timeout);
 
     assert!(!result.stderr.contains("skein.service"), "systemd has no warning about the unit: {result:#?}");

@@ -43,8 +43,8 @@ pub(crate) fn set_up(world: &World) -> [Server; 3] {
         .file("unbound.conf", UNBOUND)
         .file("id", key("id"))
         .file("id.pub", key("id.pub"))
-        .folder("www")
-        .folder("www/cgi-bin")
+        .directory("www")
+        .directory("www/cgi-bin")
         .program("www/cgi-bin/from", HEADERS)
         .bytes();
     let mut images = Layout::new(world.laptop.path("/root/tools"));
@@ -97,9 +97,9 @@ fn databases_share_a_port(world: &World, servers: &[Server; 3]) {
 
 fn claimed_ports_open_only_on_request(world: &World, servers: &[Server; 3]) {
     // A local resolver has the port on loopback, as on Ubuntu.
-    servers[0].computer.write("/root/unbound.conf", UNBOUND.replace("0.0.0.0\n", "127.0.0.53\n"));
-    servers[0].computer.daemon("resolver", "unbound -dc /root/unbound.conf");
-    servers[0].computer.until("dig @127.0.0.53 zone.example");
+    servers[0].host.write("/root/unbound.conf", UNBOUND.replace("0.0.0.0\n", "127.0.0.53\n"));
+    servers[0].host.daemon("resolver", "unbound -dc /root/unbound.conf");
+    servers[0].host.until("dig @127.0.0.53 zone.example");
     let dns = service("udp", 53, 53, &[]) + &service("tcp", 53, 53, &[]);
     world.prints(
         &deploy(world, "names", "tools:dns", &dns),
@@ -126,7 +126,7 @@ fn claimed_ports_open_only_on_request(world: &World, servers: &[Server; 3]) {
 }
 
 fn some_ports_are_refused(world: &World, servers: &[Server; 3]) {
-    servers[2].computer.daemon("other", "busybox httpd -f -p 2200");
+    servers[2].host.daemon("other", "busybox httpd -f -p 2200");
     let deploy_rival = |port| {
         world.run(&format!(
             "{} --strategy immediate",
@@ -183,7 +183,7 @@ fn pool_gives_a_dedicated_address(world: &World, servers: &[Server; 3]) {
 
     let add = "skein ips pool add 10.77.0.8";
     world.refused(add, &["no server accepts", "ip route add local 10.77.0.8/32 dev lo"]);
-    servers[1].computer.sh("ip route add local 10.77.0.8 dev lo").expect_success();
+    servers[1].host.sh("ip route add local 10.77.0.8 dev lo").expect_success();
     world.prints(add, &["lhr-1", "this host does not reach 10.77.0.8"]);
     assert!(!world.run(&format!("ip route add 10.77.0.8 via 10.66.0.20; {add}")).contains("warning"));
     world.refused("skein ips pool add 10.77.0.0/24", &["overlaps with the pool 10.77.0.8/32"]);
@@ -201,10 +201,8 @@ fn pool_gives_a_dedicated_address(world: &World, servers: &[Server; 3]) {
 }
 
 fn claims_follow_a_new_address(world: &World, lhr: &Server) {
-    lhr.computer
-        .sh("printf '[addresses]\\nv4 = [\"10.77.1.0/28\"]\\n' >> /etc/skein/node.toml")
-        .expect_success();
-    lhr.computer.sh("ip addr flush dev eth0; ip addr add 10.66.0.25/24 dev eth0").expect_success();
+    lhr.host.sh("printf '[addresses]\\nv4 = [\"10.77.1.0/28\"]\\n' >> /etc/skein/node.toml").expect_success();
+    lhr.host.sh("ip addr flush dev eth0; ip addr add 10.66.0.25/24 dev eth0").expect_success();
     world.run("skein server add root@10.66.0.25 --region lhr");
     for transport in ["+notcp", "+tcp"] {
         world

@@ -26,15 +26,15 @@ fn unfit_server_is_refused_and_stays_as_it_was() {
     );
     assert!(world.run(&format!("{init} --dry-run")).contains("allow_faults = false"));
 
-    server.computer.daemon("web", "python3 -m http.server 443");
-    server.computer.until("curl -s -o /dev/null 127.0.0.1:443");
+    server.host.daemon("web", "python3 -m http.server 443");
+    server.host.until("curl -s -o /dev/null 127.0.0.1:443");
     world.refused(&init, &["TCP port 443 can't be used", "ss -lnpt"]);
-    server.computer.sh("kill $(cat /run/web.pid)").expect_success();
+    server.host.sh("kill $(cat /run/web.pid)").expect_success();
     server.firewall("tcp dport 4443");
     world.refused(&init, &["does not reach TCP port 4443", "firewall"]);
     server.firewall("");
     server.imitate_systemd();
-    server.computer.sh("touch /run/fail-once");
+    server.host.sh("touch /run/fail-once");
     world.refused(&init, &["has failed and is undone"]);
     server.expect_untouched();
 
@@ -47,13 +47,13 @@ fn unfit_server_is_refused_and_stays_as_it_was() {
     world.run(&format!("HOME=/root/other {}", init_command(&other)));
     world.refused("skein server add root@10.66.0.20 --region lhr", &["belongs to another cluster"]);
 
-    server.computer.sh("touch /run/fail-once");
+    server.host.sh("touch /run/fail-once");
     world.refused(
         "cp /opt/bin/skein /root/next; echo >> /root/next; skein server upgrade --program /root/next",
         &["earlier one runs again"],
     );
     assert_eq!(
-        server.computer.sh("sha256sum < /usr/local/bin/skein").expect_success(),
+        server.host.sh("sha256sum < /usr/local/bin/skein").expect_success(),
         world.run("sha256sum < /opt/bin/skein")
     );
     assert!(world.run("skein server upgrade").contains("runs this binary already"));
@@ -78,10 +78,9 @@ fn connection_that_breaks_at_any_step_leaves_nothing_or_a_node_that_runs() {
                 &format!("echo {step} > /root/break-at; PATH=/root/bin:$PATH {command}"),
                 &["broke", "repeat the command"],
             );
-            server.computer.until("! pgrep -f 'server-helpe[r]'");
+            server.host.until("! pgrep -f 'server-helpe[r]'");
             assert!(
-                server.files().is_empty()
-                    || server.computer.sh("curl -sf 127.0.0.1:4280/ready").status.success(),
+                server.files().is_empty() || server.host.sh("curl -sf 127.0.0.1:4280/ready").status.success(),
                 "{step}: {:?}",
                 server.files()
             );

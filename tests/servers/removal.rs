@@ -11,11 +11,9 @@ fn closed_ports_are_named_at_once_and_servers_leave_with_or_without_their_data()
     let [first, second] = [10, 20].map(|number| world.server(number));
     for (server, program, state) in [(&first, "ufw", "Status: active"), (&second, "firewall-cmd", "running")]
     {
-        server.computer.write(&format!("/own/local/bin/{program}"), format!("#!/bin/sh\necho {state}"));
-        server.computer.sh("chmod 755 /usr/local/bin/*").expect_success();
-        server
-            .computer
-            .write("/root/.bashrc", b"umask 077; printf 'Gr\xfc\xdfe\\0'; yes | head -c 3000000 >&2");
+        server.host.write(&format!("/own/local/bin/{program}"), format!("#!/bin/sh\necho {state}"));
+        server.host.sh("chmod 755 /usr/local/bin/*").expect_success();
+        server.host.write("/root/.bashrc", b"umask 077; printf 'Gr\xfc\xdfe\\0'; yes | head -c 3000000 >&2");
     }
     let init = init_command(&first).replace(&first.ip, &format!("{}:22", first.ip));
     let add = "skein server add root@10.66.0.20 --region iad";
@@ -33,23 +31,23 @@ fn closed_ports_are_named_at_once_and_servers_leave_with_or_without_their_data()
     world.run("skein volumes create data -a web -r iad");
     assert!(world.run(add).contains("a cluster of two survives the loss of iad-2"));
 
-    assert!(second.computer.sh("skein status").expect_success().contains("iad-1"));
-    second.computer.sh("skein ssh console -a web -C 'sleep 3'").expect_success();
-    assert!(second.computer.sh("sudo -u guest skein status").refused().contains("as root"));
+    assert!(second.host.sh("skein status").expect_success().contains("iad-1"));
+    second.host.sh("skein ssh console -a web -C 'sleep 3'").expect_success();
+    assert!(second.host.sh("sudo -u guest skein status").refused().contains("as root"));
 
     world.refused("skein server remove iad-1", &["loses the volumes", "--yes"]);
     world.run("skein server remove iad-1 --move-volumes --yes");
     assert!(world.run("skein volumes list -a web").contains("iad-2"));
     assert_eq!(first.files(), ["/etc/skein/node.toml", "/var/lib/skein"]);
-    first.computer.until("! pgrep -f '^(skein|python3|/usr/local)'");
+    first.host.until("! pgrep -f '^(skein|python3|/usr/local)'");
     world.run("skein server remove root@10.66.0.10 --purge --yes");
     first.expect_untouched();
-    assert!(first.computer.path("/var/backups/skein").exists());
+    assert!(first.host.path("/var/backups/skein").exists());
 
     world.refused("skein server remove iad-2", &["last server"]);
-    second.computer.sh("kill $(jq .pid /var/lib/skein/bound.json)").expect_success();
-    second.computer.until("! pgrep -f '^/usr/local/bin/skein node'");
+    second.host.sh("kill $(jq .pid /var/lib/skein/bound.json)").expect_success();
+    second.host.until("! pgrep -f '^/usr/local/bin/skein node'");
     world.run("skein server remove iad-2 --purge --yes");
     second.expect_untouched();
-    second.computer.until("! pgrep -f '^(skein|/usr/local)'");
+    second.host.until("! pgrep -f '^(skein|/usr/local)'");
 }

@@ -86,7 +86,7 @@ fn upgrade_that_fails_breaks_off_or_meets_another_leaves_one_working_version() {
     run_alone();
     let world = World::new();
     let servers = [world.server(10)];
-    let server = &servers[0].computer;
+    let server = &servers[0].host;
     servers[0].imitate_systemd();
     world.init(&servers[0]);
     streams_app::deploy(&world.laptop, "");

@@ -5,7 +5,7 @@ use std::fs;
 use serde_json::json;
 
 use crate::support::images::{Layer, Layout, fly_toml};
-use crate::support::rig::{BASE_DOMAIN, Computer, Rig};
+use crate::support::rig::{BASE_DOMAIN, Host, Rig};
 use crate::support::{TIMEOUT, eventually};
 
 const INTERNET: &str = "10.66.0.2";
@@ -24,23 +24,23 @@ printf 'deploy ALL=(ALL) NOPASSWD: ALL\nguest ALL=(ALL) ALL\n' > /etc/sudoers.d/
     -o PasswordAuthentication=no -o KbdInteractiveAuthentication=no"#;
 
 pub(crate) struct World {
-    pub(crate) laptop: Computer,
-    pub(crate) internet: Computer,
+    pub(crate) laptop: Host,
+    pub(crate) internet: Host,
     pub(crate) rig: Rig,
 }
 
 pub(crate) struct Server {
-    pub(crate) computer: Computer,
+    pub(crate) host: Host,
     /// The address at which others reach it.
     pub(crate) ip: String,
-    _gateway: Option<Computer>,
+    _gateway: Option<Host>,
 }
 
 impl World {
     pub(crate) fn new() -> Self {
         let rig = Rig::new();
-        let laptop = rig.computer("laptop", 100);
-        let internet = rig.computer("internet", 2);
+        let laptop = rig.host("laptop", 100);
+        let internet = rig.host("internet", 2);
         laptop.sh(OWN_FILES).expect_success();
         laptop
             .write("/root/.ssh/config", "StrictHostKeyChecking no\nLogLevel ERROR\nIdentityFile ~/.ssh/id\n");
@@ -50,15 +50,15 @@ impl World {
 
     /// An empty server at 10.66.0.`number`.
     pub(crate) fn server(&self, number: u8) -> Server {
-        let computer = self.rig.computer(&format!("server{number}"), number);
-        computer.write("/own/keys", fs::read(self.laptop.path("/root/.ssh/id.pub")).unwrap());
-        computer.sh(&format!("{OWN_FILES}\n{SSHD}")).expect_success();
-        Server { ip: computer.ip(), computer, _gateway: None }
+        let host = self.rig.host(&format!("server{number}"), number);
+        host.write("/own/keys", fs::read(self.laptop.path("/root/.ssh/id.pub")).unwrap());
+        host.sh(&format!("{OWN_FILES}\n{SSHD}")).expect_success();
+        Server { ip: host.ip(), host, _gateway: None }
     }
 
     /// An empty server that has only a private address, to which 10.66.0.`number` is translated.
     pub(crate) fn server_behind_nat(&self, number: u8) -> Server {
-        let gateway = self.rig.computer(&format!("gateway{number}"), number);
+        let gateway = self.rig.host(&format!("gateway{number}"), number);
         let server = self.server(number + 1);
         let ip = gateway.ip();
         let network = format!("172.31.{number}");
@@ -75,7 +75,7 @@ END"
         let private = format!(
             "ip addr flush dev eth0; ip addr add {network}.5/24 dev eth0; ip route add default via {network}.1"
         );
-        server.computer.sh(&private).expect_success();
+        server.host.sh(&private).expect_success();
         Server { ip, _gateway: Some(gateway), ..server }
     }
 
@@ -149,7 +149,7 @@ END"
     /// Writes the app `shop` to `/srv/shop` of the laptop. It serves its region, its secret and its volume.
     pub(crate) fn write_shop(&self, more: &str) {
         let script = "echo $FLY_REGION $GREETING > /www/index.html; echo opened in $FLY_REGION; exec httpd -f -p 8080 -h /www";
-        let layer = Layer::busybox().folder("www").symlink("www/data", "/data");
+        let layer = Layer::busybox().directory("www").symlink("www/data", "/data");
         Layout::new(self.laptop.path("/srv/image")).add(
             "shop",
             json!({"Cmd": ["sh", "-c", script]}),
@@ -212,15 +212,15 @@ pub(crate) fn init_command(server: &Server) -> String {
 impl Server {
     /// Makes the server look as if it ran systemd.
     pub(crate) fn imitate_systemd(&self) {
-        self.computer.write("/own/local/bin/systemctl", include_str!("systemctl"));
-        self.computer.sh("chmod 755 /usr/local/bin/systemctl; mkdir -p /run/systemd/system").expect_success();
+        self.host.write("/own/local/bin/systemctl", include_str!("systemctl"));
+        self.host.sh("chmod 755 /usr/local/bin/systemctl; mkdir -p /run/systemd/system").expect_success();
     }
 
     /// The files of Skein that the server has.
     pub(crate) fn files(&self) -> Vec<String> {
         let list = "for file in /usr/local/bin/skein /usr/local/bin/.skein* /etc/skein/* /var/lib/skein /etc/systemd/system/skein*; do
             [ ! -e $file ] || echo $file; done";
-        self.computer.sh(list).expect_success().lines().map(str::to_owned).collect()
+        self.host.sh(list).expect_success().lines().map(str::to_owned).collect()
     }
 
     #[track_caller]
@@ -238,6 +238,6 @@ impl Server {
         } else {
             format!("table inet wall {{ chain in {{ {chain}; {rule} drop; }}; }}")
         };
-        self.computer.sh(&format!("echo 'flush ruleset; {table}' | nft -f -")).expect_success();
+        self.host.sh(&format!("echo 'flush ruleset; {table}' | nft -f -")).expect_success();
     }
 }

@@ -25,8 +25,8 @@ fn node_that_returns_to_a_large_cluster_connects_to_few_others_and_reaches_a_mac
     let connections = links.filter(|line| !line.ends_with(" 0")).count();
     assert!((1..25).contains(&connections), "{connections} connections");
 
-    let folder = tempfile::tempdir().unwrap();
-    let config = folder.path().join("fly.toml");
+    let directory = tempfile::tempdir().unwrap();
+    let config = directory.path().join("fly.toml");
     let text = "app = \"far\"\n[build]\nimage = \"skein/hello\"\n[http_service]\ninternal_port = 8080\n";
     std::fs::write(&config, text).unwrap();
     cluster.skein(&["deploy", "-c", config.to_str().unwrap(), "--regions", "iad"]).expect_success();

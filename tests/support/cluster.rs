@@ -24,7 +24,7 @@ pub(crate) const SKEIN: &str = env!("CARGO_BIN_EXE_skein");
 /// The environment in which one test runs `skein`: a temporary directory that contains `SKEIN_HOME`, and a unique cluster
 /// name. Dropping it stops the cluster.
 pub(crate) struct TestEnvironment {
-    pub(crate) folder: tempfile::TempDir,
+    pub(crate) directory: tempfile::TempDir,
     pub(crate) name: String,
     /// The id of the process whose network namespace `skein` runs in. `None` means the namespace of the test.
     pub(crate) netns_pid: Option<u32>,
@@ -38,10 +38,11 @@ impl TestEnvironment {
         static NEXT: AtomicU32 = AtomicU32::new(0);
         super::run_beside_others();
         let number = NEXT.fetch_add(1, Ordering::Relaxed);
-        let folder = tempfile::Builder::new().prefix("skein-test-").tempdir().expect("a temporary directory");
-        allow_all_users(folder.path());
+        let directory =
+            tempfile::Builder::new().prefix("skein-test-").tempdir().expect("a temporary directory");
+        allow_all_users(directory.path());
         Self {
-            folder,
+            directory,
             name: format!("test-{}-{number}", std::process::id()),
             netns_pid: None,
             open_files_limit: None,
@@ -49,7 +50,7 @@ impl TestEnvironment {
     }
 
     pub(crate) fn path(&self) -> &Path {
-        self.folder.path()
+        self.directory.path()
     }
 
     /// Returns a `skein` command whose environment is prepared by [`Self::set_environment`].

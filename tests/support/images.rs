@@ -32,8 +32,12 @@ impl Layer {
     pub(crate) fn busybox() -> Self {
         let busybox = program("busybox").expect("busybox is installed");
         let tools = run(Command::new(&busybox).arg("--list"), TIMEOUT).expect_success();
-        let layer =
-            Self::new().folder("bin").folder("etc").entry("tmp", EntryType::Directory, (0o1777, 0), b"");
+        let layer = Self::new().directory("bin").directory("etc").entry(
+            "tmp",
+            EntryType::Directory,
+            (0o1777, 0),
+            b"",
+        );
         let layer = layer.program("bin/busybox", fs::read(busybox).unwrap());
         let layer = layer.file("etc/passwd", PASSWD).file("etc/group", GROUP);
         let tools = tools.lines().filter(|tool| *tool != "busybox");
@@ -80,7 +84,7 @@ impl Layer {
         self.entry(path, EntryType::Regular, (0o755, 0), content.as_ref())
     }
 
-    pub(crate) fn folder(self, path: &str) -> Self {
+    pub(crate) fn directory(self, path: &str) -> Self {
         self.entry(path, EntryType::Directory, (0o755, 0), b"")
     }
 

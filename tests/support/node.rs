@@ -11,9 +11,9 @@ use super::cluster::{TestEnvironment, json_string};
 use super::process::{ChildGuard, run, signal};
 use super::{Request, TIMEOUT, eventually};
 
-fn write_config(folder: &Path, region: &str, extra_config: &str) -> PathBuf {
-    let config = folder.join("node.toml");
-    let data = folder.join("data");
+fn write_config(directory: &Path, region: &str, extra_config: &str) -> PathBuf {
+    let config = directory.join("node.toml");
+    let data = directory.join("data");
     let grace = if extra_config.contains("adopt_grace_ms") { "" } else { "adopt_grace_ms = 0" };
     let isolation = if extra_config.contains("isolation") { "" } else { "isolation = \"portable\"" };
     let toml = format!(
@@ -26,8 +26,8 @@ fn write_config(folder: &Path, region: &str, extra_config: &str) -> PathBuf {
 
 /// Runs a node that is expected to exit with an error, and returns the error.
 #[track_caller]
-pub(crate) fn refused(environment: &TestEnvironment, folder: &Path, extra_config: &str) -> String {
-    let config = write_config(folder, "iad", extra_config);
+pub(crate) fn refused(environment: &TestEnvironment, directory: &Path, extra_config: &str) -> String {
+    let config = write_config(directory, "iad", extra_config);
     run(environment.command().args(["node", "run", "--config"]).arg(config), TIMEOUT).refused()
 }
 
@@ -39,34 +39,34 @@ pub(crate) struct Node {
 }
 
 impl Node {
-    /// Starts a node. Its configuration and log are in `folder` and its data in `folder/data`. `extra_config`
+    /// Starts a node. Its configuration and log are in `directory` and its data in `folder/data`. `extra_config`
     /// is appended to the configuration.
     #[track_caller]
-    pub(crate) fn start(environment: &TestEnvironment, folder: &Path, extra_config: &str) -> Self {
-        Self::start_in(environment, folder, "iad", extra_config)
+    pub(crate) fn start(environment: &TestEnvironment, directory: &Path, extra_config: &str) -> Self {
+        Self::start_in(environment, directory, "iad", extra_config)
     }
 
     /// Like [`Self::start`], in another region. The node is named `<region>-1`.
     #[track_caller]
     pub(crate) fn start_in(
         environment: &TestEnvironment,
-        folder: &Path,
+        directory: &Path,
         region: &str,
         extra_config: &str,
     ) -> Self {
-        let config = write_config(folder, region, extra_config);
-        let data = folder.join("data");
+        let config = write_config(directory, region, extra_config);
+        let data = directory.join("data");
         let bound = data.join("bound.json");
         // This file holds the addresses of the node's previous run. It does not exist before the first run.
         let _removed = fs::remove_file(&bound);
-        let log = fs::File::create(folder.join("node.log")).expect("make the log");
+        let log = fs::File::create(directory.join("node.log")).expect("make the log");
         let mut node = environment.command();
         node.args(["node", "run", "--config"]).arg(&config);
         let process = ChildGuard::start(
             node.stdin(Stdio::null()).stdout(log.try_clone().expect("a second descriptor")).stderr(log),
         );
         let api = eventually("the node serves", TIMEOUT, || {
-            let log = || fs::read_to_string(folder.join("node.log")).unwrap_or_default();
+            let log = || fs::read_to_string(directory.join("node.log")).unwrap_or_default();
             let bound: Value = fs::read(&bound)
                 .ok()
                 .and_then(|bytes| serde_json::from_slice(&bytes).ok())

@@ -6,7 +6,7 @@ use std::path::Path;
 use serde_json::json;
 
 use super::images::{Layer, Layout};
-use super::rig::Computer;
+use super::rig::Host;
 
 /// As the entry point of the official image: it prepares the data as root, and runs the server as `postgres`.
 const POSTGRES_ENTRY: &str = "#!/bin/sh -e
@@ -19,7 +19,7 @@ exec su postgres -c \"exec $PGBIN/$*\"";
 const GOSU: &str = "#!/bin/sh\nuser=$1; shift; exec su $user -c \"PATH=$PATH exec $*\"";
 
 /// Makes the image `oci:/root/postgres:VERSION`, which keeps its data below `/data`.
-pub(crate) fn add_postgres(laptop: &Computer, version: &str) {
+pub(crate) fn add_postgres(laptop: &Host, version: &str) {
     let home = fs::read_dir("/usr/lib/postgresql").unwrap().map(|entry| entry.unwrap().path()).max().unwrap();
     let parts = [
         "bin/postgres",

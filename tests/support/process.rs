@@ -174,7 +174,7 @@ pub(crate) fn pids_with_env(name: &str, value: &str) -> Vec<u32> {
 /// The path of a program, if it is installed.
 pub(crate) fn program(name: &str) -> Option<std::path::PathBuf> {
     let path = super::env("PATH")?;
-    std::env::split_paths(&path).map(|folder| folder.join(name)).find(|file| file.is_file())
+    std::env::split_paths(&path).map(|directory| directory.join(name)).find(|file| file.is_file())
 }
 
 /// Creates a program that all users may run.

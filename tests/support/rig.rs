@@ -31,7 +31,7 @@ pub(crate) struct Rig {
     environment: TestEnvironment,
 }
 
-pub(crate) struct Computer {
+pub(crate) struct Host {
     /// Ends all processes of the host when it is dropped.
     power: Option<ChildGuard>,
     /// The first process.
@@ -60,15 +60,15 @@ impl Rig {
     }
 
     /// Starts a host with an empty disk and the addresses 10.66.0.`number` and fd66::`number`.
-    pub(crate) fn computer(&self, name: &str, number: u8) -> Computer {
+    pub(crate) fn host(&self, name: &str, number: u8) -> Host {
         let disk = self.environment.path().join(name);
         fs::create_dir(&disk).unwrap();
-        let mut computer = Computer { power: None, pid: 0, name: name.to_owned(), number, disk };
-        self.power_on(&mut computer);
-        computer
+        let mut host = Host { power: None, pid: 0, name: name.to_owned(), number, disk };
+        self.power_on(&mut host);
+        host
     }
 
-    pub(crate) fn power_on(&self, computer: &mut Computer) {
+    pub(crate) fn power_on(&self, host: &mut Host) {
         let mut unshare = Command::new("unshare");
         unshare.args([
             "--net",
@@ -82,11 +82,11 @@ impl Rig {
             "-ec",
             INIT,
         ]);
-        let power = ChildGuard::start(unshare.arg(&computer.disk).arg(SKEIN).stdin(Stdio::null()));
-        eventually("the host boots", TIMEOUT, || fs::remove_file(computer.path("/var/log/booted")));
+        let power = ChildGuard::start(unshare.arg(&host.disk).arg(SKEIN).stdin(Stdio::null()));
+        eventually("the host boots", TIMEOUT, || fs::remove_file(host.path("/var/log/booted")));
         let children = fs::read_to_string(format!("/proc/{0}/task/{0}/children", power.pid())).unwrap();
-        (computer.pid, computer.power) = (children.trim().parse().unwrap(), Some(power));
-        let Computer { pid, number, .. } = computer;
+        (host.pid, host.power) = (children.trim().parse().unwrap(), Some(power));
+        let Host { pid, number, .. } = host;
         let cable = format!("ip link add port{pid} up master switch type veth peer name eth0 netns {pid}");
         run(&mut shell_in(self.switch.pid(), &["--net"], &cable), TIMEOUT).expect_success();
         // A fixed hardware address keeps the neighbours' caches right over a reboot.
@@ -94,21 +94,17 @@ impl Rig {
             "ip link set lo up; ip link set eth0 address 02:66:00:00:00:{number:02x} up; \
              ip addr add 10.66.0.{number}/24 dev eth0; ip addr add fd66::{number}/64 dev eth0 nodad"
         );
-        computer.sh(&network).expect_success();
+        host.sh(&network).expect_success();
     }
 
     /// Starts a laptop, and a server in each region. The laptop has the operator's token. `settings` are further lines
     /// of each `node.toml`.
-    pub(crate) fn cluster<const N: usize>(
-        &self,
-        regions: [&str; N],
-        settings: &str,
-    ) -> (Computer, [Computer; N]) {
-        let laptop = self.computer("laptop", 100);
+    pub(crate) fn cluster<const N: usize>(&self, regions: [&str; N], settings: &str) -> (Host, [Host; N]) {
+        let laptop = self.host("laptop", 100);
         let mut number = 0;
         let servers = regions.map(|region| {
             number += 10;
-            let server = self.computer(region, number);
+            let server = self.host(region, number);
             if number > 10 {
                 server.join(&laptop.sh("skein node token").expect_success(), settings);
                 return server;
@@ -126,7 +122,7 @@ impl Rig {
     }
 }
 
-impl Computer {
+impl Host {
     pub(crate) fn ip(&self) -> String {
         format!("10.66.0.{}", self.number)
     }
@@ -218,7 +214,7 @@ impl Computer {
     }
 }
 
-impl Drop for Computer {
+impl Drop for Host {
     fn drop(&mut self) {
         self.power_off();
     }

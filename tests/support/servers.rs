@@ -11,17 +11,17 @@ use super::process::{CommandResult, run};
 use super::{TIMEOUT, eventually};
 
 /// Returns the directory of the node in `region`, and creates it if it is missing.
-pub(crate) fn folder_of(environment: &TestEnvironment, region: &str) -> PathBuf {
-    let folder = environment.path().join(region);
-    fs::create_dir_all(&folder).expect("make the node's directory");
-    allow_all_users(&folder);
-    folder
+pub(crate) fn directory_of(environment: &TestEnvironment, region: &str) -> PathBuf {
+    let directory = environment.path().join(region);
+    fs::create_dir_all(&directory).expect("make the node's directory");
+    allow_all_users(&directory);
+    directory
 }
 
 /// Starts `iad-1`, which creates the cluster if it has not run before.
 #[track_caller]
 pub(crate) fn first_node(environment: &TestEnvironment, extra_config: &str) -> Node {
-    Node::start(environment, &folder_of(environment, "iad"), &format!("bootstrap = true\n{extra_config}"))
+    Node::start(environment, &directory_of(environment, "iad"), &format!("bootstrap = true\n{extra_config}"))
 }
 
 /// Lets a node in `region` join, and waits until the two see each other.
@@ -40,7 +40,7 @@ pub(crate) fn joined_node_with(
     let token = json_string(&first.call_as_operator("POST", "/skein/v1/join_tokens", json!({}))["token"]);
     let mut node = Node::start_in(
         environment,
-        &folder_of(environment, region),
+        &directory_of(environment, region),
         region,
         &format!("join = {token:?}\n{extra_config}"),
     );

@@ -15,7 +15,7 @@ use skein_api_types::ASK_ANOTHER_NODE;
 use skein_clock as clock;
 use skein_model::AppId;
 use skein_node::FromPeer;
-use skein_storage::registry::{Outdated, ReplicationProblem};
+use skein_storage::cluster_store::{Outdated, ReplicationProblem};
 use tokio::time::{Instant, sleep};
 
 use super::ApiState;
@@ -131,17 +131,17 @@ enum StaleReason {
 
 impl StaleReason {
     fn of(state: &ApiState) -> Option<Self> {
-        let registry = &state.node().registry;
+        let cluster_store = &state.node().cluster_store;
         // The only node of a cluster is never behind another one.
-        let disk = registry.trouble().filter(|_| state.facts().nodes().nth(1).is_some());
-        disk.map(Self::Disk).or_else(|| registry.outdated().map(Self::Outdated))
+        let disk = cluster_store.trouble().filter(|_| state.facts().nodes().nth(1).is_some());
+        disk.map(Self::Disk).or_else(|| cluster_store.outdated().map(Self::Outdated))
     }
 
     fn refusal(&self, state: &ApiState) -> ApiError {
         let node = state.node();
         let reason = match self {
             Self::Disk(trouble) => format!("{trouble}; ask another node"),
-            Self::Outdated(outdated) => node.registry.explain(outdated),
+            Self::Outdated(outdated) => node.cluster_store.explain(outdated),
         };
         ApiError::unavailable(format!("{} can't tell which tokens and apps still exist: {reason}", node.name))
     }

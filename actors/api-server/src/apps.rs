@@ -8,8 +8,8 @@ use axum::response::Response;
 use skein_api_types::apps::{AppJson, AppList, CreateApp, CreatedApp, OrgInfo};
 use skein_clock as clock;
 use skein_entropy::Entropy;
+use skein_model::cluster_view::ClusterView;
 use skein_model::facts::{App, Command, Facts, Outcome};
-use skein_model::snapshot::Snapshot;
 use skein_model::{AppId, AppName, NetworkName};
 
 use super::ApiState;
@@ -31,8 +31,8 @@ pub(super) fn routes() -> Vec<Route> {
     ]
 }
 
-fn app_json(facts: &Facts, snapshot: &Snapshot, app: &App) -> AppJson {
-    let machines = snapshot.apps.get(&app.id).map_or(0, |view| view.machines.len());
+fn app_json(facts: &Facts, cluster_view: &ClusterView, app: &App) -> AppJson {
+    let machines = cluster_view.apps.get(&app.id).map_or(0, |view| view.machines.len());
     let org = facts.org(app.org);
     AppJson {
         id: app.id.to_string(),
@@ -50,12 +50,12 @@ fn app_json(facts: &Facts, snapshot: &Snapshot, app: &App) -> AppJson {
 
 async fn list(State(state): State<ApiState>, caller: Caller, params: Params) -> Result<Response, ApiError> {
     let facts = state.facts();
-    let snapshot = state.node().reader.load();
+    let cluster_view = state.node().reader.load();
     let org = caller.org(&facts, params.get("org_slug"))?.id;
     // Only databases that the platform manages have roles, so a filter by role matches no app.
     let is_any_role = params.get("app_role").is_none();
     let of_org = facts.apps().filter(|app| app.org == org && is_any_role);
-    let apps: Vec<AppJson> = of_org.map(|app| app_json(&facts, &snapshot, app)).collect();
+    let apps: Vec<AppJson> = of_org.map(|app| app_json(&facts, &cluster_view, app)).collect();
     Ok(ok(&AppList { total_apps: apps.len(), apps }))
 }
 
@@ -65,8 +65,8 @@ async fn show(
     Path(app): Path<String>,
 ) -> Result<Response, ApiError> {
     let facts = state.facts();
-    let snapshot = state.node().reader.load();
-    Ok(ok(&app_json(&facts, &snapshot, caller.app(&facts, &app)?)))
+    let cluster_view = state.node().reader.load();
+    Ok(ok(&app_json(&facts, &cluster_view, caller.app(&facts, &app)?)))
 }
 
 async fn create(
@@ -131,8 +131,8 @@ async fn destroy(
     Ok(json(StatusCode::ACCEPTED, &serde_json::json!({ "ok": true })))
 }
 
-fn exists_on_live_node(snapshot: &Snapshot, app: AppId) -> bool {
-    let mut alive = snapshot.nodes.values().filter(|node| node.alive);
+fn exists_on_live_node(cluster_view: &ClusterView, app: AppId) -> bool {
+    let mut alive = cluster_view.nodes.values().filter(|node| node.alive);
     alive.any(|node| node.machines.values().any(|machine| machine.record.app == app))
 }
 
@@ -186,7 +186,7 @@ mod tests {
         for (request, command) in (1..).zip(commands) {
             facts.apply(&Proposal { request: Ulid(request), now_ms: 0, command }).0.unwrap();
         }
-        let app = app_json(&facts, &Snapshot::default(), facts.app(APP).unwrap());
+        let app = app_json(&facts, &ClusterView::default(), facts.app(APP).unwrap());
         assert_eq!(
             serde_json::to_value(app).unwrap(),
             serde_json::json!({

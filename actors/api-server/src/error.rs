@@ -11,7 +11,7 @@ use skein_machine::MachineError;
 use skein_machine::validate::InvalidConfig;
 use skein_model::facts::Refusal;
 use skein_model::wire::TerminalRefusal;
-use skein_storage::registry::ProposeError;
+use skein_storage::cluster_store::ProposeError;
 
 /// The error response of a failed call.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -160,7 +160,7 @@ impl From<ProposeError> for ApiError {
     fn from(error: ProposeError) -> Self {
         match error {
             ProposeError::Refused(refusal) => refusal.into(),
-            ProposeError::NoMajority { .. }
+            ProposeError::NoQuorum { .. }
             | ProposeError::LevelTooLow { .. }
             | ProposeError::Timeout
             | ProposeError::DiskFull
@@ -226,8 +226,8 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn error_without_a_majority_names_the_number_of_reachable_voters() {
-        let (status, body) = status_and_body(ProposeError::NoMajority { reached: 1, voters: 3 }.into()).await;
+    async fn error_without_a_quorum_names_the_number_of_reachable_voters() {
+        let (status, body) = status_and_body(ProposeError::NoQuorum { reached: 1, voters: 3 }.into()).await;
         assert_eq!(status, 503);
         assert!(
             body["error"].as_str().unwrap().contains("only 1 of the cluster store's 3 voters are reached"),

@@ -129,7 +129,7 @@ fn call_with_header(
     });
     let added = [
         (mark.as_str().to_owned(), state.node().number.to_string().into()),
-        (APPLIED.as_str().to_owned(), state.node().registry.applied().to_string().into()),
+        (APPLIED.as_str().to_owned(), state.node().cluster_store.applied().to_string().into()),
     ];
     ApiCall { method: method.to_owned(), target, headers: forwarded.chain(added).collect(), body }
 }

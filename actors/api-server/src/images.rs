@@ -14,7 +14,7 @@ use skein_machine::MachineError;
 use skein_model::NodeNumber;
 use skein_model::facts::{App, IMAGES_LEVEL, Image, ROLLOUTS_LEVEL};
 use skein_model::image::PinnedImage;
-use skein_model::machine::{EXTERNAL_KEY, FOLDER_KEY, MachineConfig};
+use skein_model::machine::{DIRECTORY_KEY, EXTERNAL_KEY, MachineConfig};
 
 use crate::ApiState;
 use crate::auth::Caller;
@@ -92,7 +92,7 @@ impl<'a> ImageRequest<'a> {
         };
         let image = node.images.pin(self.app.id, image).await.map_err(for_machine)?;
         // A deploy that runs the operator's directory in place names the image of its `fly.toml` too.
-        Ok(Some(image).filter(|image| image.is_folder || !config.metadata.contains_key(FOLDER_KEY)))
+        Ok(Some(image).filter(|image| image.is_directory || !config.metadata.contains_key(DIRECTORY_KEY)))
     }
 
     /// The nodes that can't run the image of a new Machine. Only a cluster of several architectures needs it this early.
@@ -119,13 +119,14 @@ impl<'a> ImageRequest<'a> {
     fn is_of_cluster(self, name: &ImageName) -> bool {
         let Some(registry) = &name.registry else { return false };
         let host = self.headers.get(header::HOST).and_then(|host| host.to_str().ok());
-        let snapshot = self.state.node().reader.load();
-        let mut apis = snapshot.nodes.values().map(|node| &node.record);
+        let cluster_view = self.state.node().reader.load();
+        let mut apis = cluster_view.nodes.values().map(|node| &node.record);
         registry == CLUSTER_REGISTRY
             || host.is_some_and(|host| host.eq_ignore_ascii_case(registry))
             || registry.parse().is_ok_and(|address: std::net::SocketAddr| {
                 apis.any(|node| {
-                    let with_tls = snapshot.registry.entrance(node.number).and_then(|entrance| entrance.api);
+                    let with_tls =
+                        cluster_view.cluster_store.entrance(node.number).and_then(|entrance| entrance.api);
                     with_tls == Some(address)
                         || (address.port() == node.api.port()
                             && [node.api.ip(), node.backhaul.ip()].contains(&address.ip()))

@@ -269,8 +269,8 @@ pub(super) fn check_app_ports<'a>(
 
 /// The known configurations of an app's Machines.
 fn configs(state: &ApiState, app: AppId) -> Vec<Arc<MachineConfig>> {
-    let snapshot = state.node().reader.load();
-    let machines = snapshot.apps.get(&app).into_iter().flat_map(|app| app.machines.values());
+    let cluster_view = state.node().reader.load();
+    let machines = cluster_view.apps.get(&app).into_iter().flat_map(|app| app.machines.values());
     machines.filter_map(|machine| machine.config.clone()).collect()
 }
 

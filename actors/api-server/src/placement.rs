@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
+use skein_model::cluster_view::ClusterView;
 use skein_model::id::NodeNumber;
 use skein_model::region::{RegionCode, Regions, UnknownRegion};
-use skein_model::snapshot::Snapshot;
 
 use super::error::ApiError;
 
@@ -46,21 +46,21 @@ impl From<PlacementError> for ApiError {
     }
 }
 
-pub(crate) fn open_regions(snapshot: &Snapshot) -> BTreeSet<RegionCode> {
-    accepting_nodes(snapshot).map(|(_, region, _)| region).collect()
+pub(crate) fn open_regions(cluster_view: &ClusterView) -> BTreeSet<RegionCode> {
+    accepting_nodes(cluster_view).map(|(_, region, _)| region).collect()
 }
 
 /// Returns the node for a new Machine. The region is `wanted` if that is given, else the first region in `preferred`
 /// that has a suitable node, else the region nearest to the first of them. Suitable nodes are live and not draining.
 /// Among them the node with the fewest Machines is chosen, then the one with the lowest number.
 pub(crate) fn choose_node(
-    snapshot: &Snapshot,
+    cluster_view: &ClusterView,
     regions: &Regions,
     wanted: Option<&str>,
     preferred: &[RegionCode],
 ) -> Result<NodeNumber, PlacementError> {
     let wanted = wanted.map(|text| regions.find(text)).transpose()?.map(|region| region.code);
-    let open: Vec<RegionCode> = open_regions(snapshot).into_iter().collect();
+    let open: Vec<RegionCode> = open_regions(cluster_view).into_iter().collect();
     let region = match wanted {
         Some(region) if open.contains(&region) => region,
         Some(region) => return Err(PlacementError::Empty { region, others: open }),
@@ -71,29 +71,29 @@ pub(crate) fn choose_node(
             .or_else(|| nearest(regions, preferred.first().copied(), &open))
             .ok_or(PlacementError::Nowhere)?,
     };
-    let candidates = accepting_nodes(snapshot).filter(|(_, node_region, _)| *node_region == region);
+    let candidates = accepting_nodes(cluster_view).filter(|(_, node_region, _)| *node_region == region);
     let least_loaded = candidates.min_by_key(|(number, _, machines)| (*machines, *number));
     least_loaded.map(|(number, _, _)| number).ok_or(PlacementError::Nowhere)
 }
 
 /// As [`choose_node`], without the nodes that can't run the Machine's image.
 pub(crate) fn choose_fit_node(
-    snapshot: &Snapshot,
+    cluster_view: &ClusterView,
     unfit: &BTreeSet<NodeNumber>,
     regions: &Regions,
     wanted: Option<&str>,
     preferred: &[RegionCode],
 ) -> Result<NodeNumber, PlacementError> {
-    choose_node(snapshot, regions, wanted, preferred)?;
-    let mut fit = snapshot.clone();
+    choose_node(cluster_view, regions, wanted, preferred)?;
+    let mut fit = cluster_view.clone();
     for node in unfit {
         fit.nodes.remove(node);
     }
     choose_node(&fit, regions, wanted, preferred).map_err(|_| PlacementError::Unfit)
 }
 
-fn accepting_nodes(snapshot: &Snapshot) -> impl Iterator<Item = (NodeNumber, RegionCode, usize)> {
-    let accepting = snapshot.nodes.iter().filter(|(_, node)| node.alive && !node.record.draining);
+fn accepting_nodes(cluster_view: &ClusterView) -> impl Iterator<Item = (NodeNumber, RegionCode, usize)> {
+    let accepting = cluster_view.nodes.iter().filter(|(_, node)| node.alive && !node.record.draining);
     accepting.map(|(number, node)| (*number, node.record.region, node.machines.len()))
 }
 

@@ -224,7 +224,7 @@ async fn explain_packet(
     Path((app, machine)): Path<(String, String)>,
     params: Params,
 ) -> Result<Response, ApiError> {
-    let snapshot = state.node().reader.load();
+    let cluster_view = state.node().reader.load();
     let app = caller.accessible_app(&state.facts(), &app)?.id;
     let protocol = match params.get("protocol") {
         None | Some("tcp") => Transport::Tcp,
@@ -240,9 +240,9 @@ async fn explain_packet(
         ))
     })?;
     let machine: MachineId = machine.parse().map_err(|_| ApiError::not_found("machine"))?;
-    let known = snapshot.machine(machine).filter(|machine| machine.record.app == app);
-    known.ok_or_else(|| super::silence::machine_not_in_snapshot(&state))?;
-    let explanation = explain(&snapshot, machine, protocol, to);
+    let known = cluster_view.machine(machine).filter(|machine| machine.record.app == app);
+    known.ok_or_else(|| super::silence::machine_not_in_cluster_view(&state))?;
+    let explanation = explain(&cluster_view, machine, protocol, to);
     Ok(super::body::complete::ok(&explanation.ok_or_else(|| ApiError::not_found("machine"))?))
 }
 

@@ -19,13 +19,13 @@ use skein_model::facts::{
     ADDRESSES_LEVEL, App, Command, DueRestart, Facts, RELEASES_LEVEL, ROLLOUTS_LEVEL, Refusal, Release,
     SecretsChange,
 };
-use skein_model::machine::FOLDER_KEY;
+use skein_model::machine::DIRECTORY_KEY;
 use skein_model::service::ServicePorts;
 use skein_model::{NodeName, TokenId};
 use skein_node::ApiTask;
 use skein_releases::record::{AppReport, Request, next_number};
 use skein_releases::{TargetError, controller, driver};
-use skein_storage::registry::Registry as _;
+use skein_storage::cluster_store::ClusterStore as _;
 
 use self::fleet::NodeFleet;
 use self::host::NodeHost;
@@ -65,8 +65,8 @@ fn json(facts: &Facts, release: &Arc<Release>) -> Result<ReleaseJson, ApiError> 
     let is_partial = target.is_partial();
     let Target { groups, counts, machines, .. } = target;
     let config = groups.values().next().map(|group| &group.config);
-    let folder =
-        config.filter(|_| release.images.is_empty()).and_then(|config| config.metadata.get(FOLDER_KEY));
+    let directory =
+        config.filter(|_| release.images.is_empty()).and_then(|config| config.metadata.get(DIRECTORY_KEY));
     let behind = release.machines.iter().filter(|(_, machine)| machine.is_behind);
     Ok(ReleaseJson {
         number: release.number,
@@ -77,7 +77,7 @@ fn json(facts: &Facts, release: &Arc<Release>) -> Result<ReleaseJson, ApiError> 
         description: release.description.clone(),
         who: release.who.clone(),
         created_at: clock::rfc3339(release.created_ms),
-        source: folder.or(config.map(|config| &config.image)).cloned().unwrap_or_default(),
+        source: directory.or(config.map(|config| &config.image)).cloned().unwrap_or_default(),
         counts,
         is_partial,
         machines: machines.unwrap_or_default(),
@@ -123,7 +123,7 @@ async fn show(
 ) -> Result<Response, ApiError> {
     if let Some(known) = params.get("known_lines").and_then(|text| text.parse::<usize>().ok()) {
         let is_quiet = |release: &Arc<Release>| release.log.len() <= known && !release.status.has_ended();
-        let mut states = state.node().registry.watch();
+        let mut states = state.node().cluster_store.watch();
         let news = states.wait_for(|(_, facts)| !find(facts, caller, &path).is_ok_and(is_quiet));
         // Without news, the answer is the release as it is.
         drop(tokio::time::timeout(NEWS_TIMEOUT, news).await);

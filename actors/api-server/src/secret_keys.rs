@@ -230,7 +230,7 @@ async fn store(
     };
     let set = vec![secret.clone()];
     state.propose(Command::ChangeSecrets { app, set, unset: BTreeSet::new() }).await?;
-    let version = state.node().registry.applied();
+    let version = state.node().cluster_store.applied();
     Ok(json(StatusCode::CREATED, &key_json(&secret, &key, Some(version))))
 }
 

@@ -177,7 +177,7 @@ async fn change(
         };
         state.propose(command).await?;
     }
-    Ok((secrets, state.node().registry.applied()))
+    Ok((secrets, state.node().cluster_store.applied()))
 }
 
 async fn update(
@@ -213,7 +213,7 @@ async fn set(
 
 /// The response to a removal. Older clients read the capitalized field.
 pub(super) fn removal_response(state: &ApiState) -> Response {
-    let version = state.node().registry.applied();
+    let version = state.node().cluster_store.applied();
     ok(&serde_json::json!({ "version": version, "Version": version }))
 }
 

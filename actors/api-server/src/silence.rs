@@ -23,15 +23,15 @@ pub(super) struct OtherNodes {
 impl OtherNodes {
     pub(super) fn of(state: &ApiState) -> Self {
         let mut nodes = Self::default();
-        let snapshot = state.node().reader.load();
+        let cluster_view = state.node().reader.load();
         let facts = state.facts();
         // Gossip may be ahead of the cluster store.
         let mut numbers: Vec<_> =
-            facts.nodes().map(|node| node.number).chain(snapshot.nodes.keys().copied()).collect();
+            facts.nodes().map(|node| node.number).chain(cluster_view.nodes.keys().copied()).collect();
         numbers.sort_unstable();
         numbers.dedup();
         for number in numbers.into_iter().filter(|number| *number != state.node().number) {
-            match snapshot.nodes.get(&number) {
+            match cluster_view.nodes.get(&number) {
                 Some(node) if node.alive => nodes.alive.push(number),
                 Some(_) => nodes.dead.push(number),
                 None => nodes.unheard.push(number),
@@ -65,7 +65,7 @@ pub(super) fn unknown_machine(state: &ApiState, silent: &[NodeNumber]) -> ApiErr
     ))
 }
 
-pub(super) fn machine_not_in_snapshot(state: &ApiState) -> ApiError {
+pub(super) fn machine_not_in_cluster_view(state: &ApiState) -> ApiError {
     let OtherNodes { dead, unheard, .. } = OtherNodes::of(state);
     unknown_machine(state, &[dead, unheard].concat())
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use axum::Router;
 use skein_model::facts::{Command, Facts, Outcome};
 use skein_node::NodeHandle;
-use skein_storage::registry::Registry as _;
+use skein_storage::cluster_store::ClusterStore as _;
 use tokio_util::task::TaskTracker;
 
 use crate::error::ApiError;
@@ -50,7 +50,7 @@ impl ApiState {
 
     /// The newest cluster store state that this node has applied.
     pub(crate) fn facts(&self) -> Arc<Facts> {
-        self.node().registry.state()
+        self.node().cluster_store.state()
     }
 
     pub(crate) fn leases<T>(&self, with: impl FnOnce(&mut Leases) -> T) -> T {
@@ -59,14 +59,14 @@ impl ApiState {
 
     /// Waits until this node has applied the cluster store entry with this index. Returns `false` after `timeout`.
     pub(crate) async fn wait_until_applied(&self, index: u64, timeout: Duration) -> bool {
-        let mut facts = self.node().registry.watch();
+        let mut facts = self.node().cluster_store.watch();
         let applied = facts.wait_for(|(applied, _)| *applied >= index);
         matches!(tokio::time::timeout(timeout, applied).await, Ok(Ok(_)))
     }
 
     /// Proposes a change to the cluster store.
     pub(crate) async fn propose(&self, command: Command) -> Result<Outcome, ApiError> {
-        let (outcome, _) = self.node().registry.propose(command).await?;
+        let (outcome, _) = self.node().cluster_store.propose(command).await?;
         Ok(outcome)
     }
 }

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use imbl::OrdMap;
 use skein_model::NodeNumber;
+use skein_model::cluster_view::{Changes, ClusterView, NodeFacts, fold};
 use skein_model::key::NodeRecord;
-use skein_model::snapshot::{Changes, NodeFacts, Snapshot, fold};
 
 /// A live node without Machines. Its name consists of the region and the number.
 pub(super) fn node(number: u32, region: &str) -> NodeFacts {
@@ -32,6 +32,6 @@ pub(super) fn node(number: u32, region: &str) -> NodeFacts {
     }
 }
 
-pub(super) fn snapshot(nodes: impl Iterator<Item = NodeFacts>) -> Snapshot {
-    fold(&Snapshot::default(), Changes { nodes: nodes.collect(), ..Changes::default() })
+pub(super) fn cluster_view(nodes: impl Iterator<Item = NodeFacts>) -> ClusterView {
+    fold(&ClusterView::default(), Changes { nodes: nodes.collect(), ..Changes::default() })
 }

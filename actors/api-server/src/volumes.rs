@@ -23,7 +23,7 @@ use snapshots::Source;
 pub(super) use snapshots::run_to_completion;
 use tokio::time::timeout;
 
-use self::lookup::{FOLDER, find, volume_json};
+use self::lookup::{DIRECTORY, find, volume_json};
 use super::auth::Caller;
 use super::body::{JsonBody, ok};
 use super::error::ApiError;
@@ -59,10 +59,10 @@ async fn list(
     Path(app): Path<String>,
 ) -> Result<Response, ApiError> {
     let facts = state.facts();
-    let snapshot = state.node().reader.load();
+    let cluster_view = state.node().reader.load();
     let app = caller.accessible_app(&facts, &app)?.id;
     let mut volumes: Vec<VolumeJson> =
-        facts.volumes_of(app).map(|volume| volume_json(&facts, &snapshot, volume)).collect();
+        facts.volumes_of(app).map(|volume| volume_json(&facts, &cluster_view, volume)).collect();
     usage::fill_in(&state, app, &mut volumes).await;
     Ok(ok(&volumes))
 }
@@ -88,7 +88,7 @@ fn retention(requested: Option<u32>, default: u32) -> Result<u32, ApiError> {
 /// Refuses a volume without a file system (`raw`), and unknown kinds. Clients ask for `ext4` by default.
 fn check_file_system(fstype: Option<&str>) -> Result<(), ApiError> {
     match fstype {
-        None | Some("" | "ext4" | FOLDER) => Ok(()),
+        None | Some("" | "ext4" | DIRECTORY) => Ok(()),
         Some(other) => Err(ApiError::not_supported(&format!("fstype {other:?} (volumes are directories)"))),
     }
 }
@@ -294,8 +294,8 @@ async fn destroy(
     run_to_completion(&state, async move {
         let node = task_state.node();
         node.machines.make_room_to_destroy(&unused).await?;
-        if node.registry.trouble().is_some()
-            && timeout(CATCH_UP_TIMEOUT, node.registry.until_caught_up()).await.is_err()
+        if node.cluster_store.trouble().is_some()
+            && timeout(CATCH_UP_TIMEOUT, node.cluster_store.until_caught_up()).await.is_err()
         {
             tracing::warn!("this node does not follow the cluster store, although room was made on its disk");
         }

@@ -120,8 +120,8 @@ impl Backups {
         let files = self.decompress(archive).await;
         self.discard(archive).await;
         let mut files = files?;
-        let folder = ahead.clone();
-        let unpack = move || folder_tree::unpack(&mut files, &folder, &IdShift::default(), None)?.finish();
+        let directory = ahead.clone();
+        let unpack = move || folder_tree::unpack(&mut files, &directory, &IdShift::default(), None)?.finish();
         let unpacked = spawn_blocking(unpack).await?;
         if unpacked.is_err() {
             remove(ahead).await?;
@@ -130,15 +130,15 @@ impl Backups {
     }
 
     fn ahead_of(&self, copy: &VolumeId) -> PathBuf {
-        self.config.folder.join(copy.as_str())
+        self.config.directory.join(copy.as_str())
     }
 
     pub(crate) fn path(&self, name: u64) -> PathBuf {
-        self.config.folder.join(format!("{name:016x}"))
+        self.config.directory.join(format!("{name:016x}"))
     }
 
     pub(crate) fn new_archive(&self) -> io::Result<Archive> {
-        self.create_folder()?;
+        self.create_directory()?;
         Ok(Archive { node: self.config.node, name: u64::from_le_bytes(entropy::secret()), size: 0 })
     }
 
@@ -160,7 +160,7 @@ impl Backups {
         let machines = &self.config.machines;
         let copy = self.path(self.new_archive()?.name);
         let packing = self.make_archive(async |path| {
-            let (folder, _lock) = match original {
+            let (directory, _lock) = match original {
                 Original::Volume(id) => machines
                     .copy_volume(&id, &copy, IdShift::default())
                     .await
@@ -168,10 +168,11 @@ impl Backups {
                 Original::Snapshot(id, apps) => {
                     let found = machines.snapshot(&id).await?.filter(|snapshot| apps.contains(&snapshot.app));
                     found.ok_or_else(|| BackupError::NotFound("snapshot".into()))?;
-                    machines.lock_snapshot(&id).await.map(|(folder, lock)| (folder, Some(lock)))?
+                    machines.lock_snapshot(&id).await.map(|(directory, lock)| (directory, Some(lock)))?
                 }
             };
-            Ok(spawn_blocking(move || compress(&path, |to| folder_tree::pack(&folder, to, None))).await??)
+            Ok(spawn_blocking(move || compress(&path, |to| folder_tree::pack(&directory, to, None)))
+                .await??)
         });
         let result = packing.await;
         remove(copy).await?;
@@ -182,10 +183,10 @@ impl Backups {
         &self,
         Transfer { original, copy }: Transfer,
     ) -> Result<Archive, BackupError> {
-        let folder = self.config.machines.hold_volume(&original).await?.folder;
+        let directory = self.config.machines.hold_volume(&original).await?.directory;
         let pack = async |path: PathBuf| {
-            let sent =
-                spawn_blocking(move || compress(&path, |to| folder_tree::pack_ahead(&folder, to))).await??;
+            let sent = spawn_blocking(move || compress(&path, |to| folder_tree::pack_ahead(&directory, to)))
+                .await??;
             self.sent_ahead.lock().await.insert(original, (copy, sent));
             Ok(())
         };
@@ -197,9 +198,11 @@ impl Backups {
         let sent = self.sent_ahead.lock().await.remove(&transfer.original);
         let sent = sent.filter(|(copy, _)| *copy == transfer.copy).map(|(_, sent)| sent);
         let held = self.config.machines.hold_volume(&transfer.original).await?;
-        let folder = held.folder.clone();
+        let directory = held.directory.clone();
         let pack = async |path: PathBuf| {
-            Ok(held.while_paused(move |_| compress(&path, |to| folder_tree::pack(&folder, to, sent))).await?)
+            Ok(held
+                .while_paused(move |_| compress(&path, |to| folder_tree::pack(&directory, to, sent)))
+                .await?)
         };
         self.make_archive(pack).await
     }
@@ -257,9 +260,9 @@ impl Backups {
     pub(crate) async fn unpack(&self, archive: Archive, to: &Volume) -> Result<VolumeCopy, BackupError> {
         let mut files = self.decompress(archive).await?;
         let ahead = self.ahead_of(&to.id);
-        let fill = |folder: PathBuf, shift| async move {
+        let fill = |directory: PathBuf, shift| async move {
             Ok(spawn_blocking(move || {
-                folder_tree::unpack(&mut files, &folder, &shift, Some(&ahead))?.finish()
+                folder_tree::unpack(&mut files, &directory, &shift, Some(&ahead))?.finish()
             })
             .await??)
         };
@@ -279,7 +282,7 @@ impl Backups {
     /// Removes what a broken transfer has left. Blocks.
     pub(crate) fn sweep(&self) -> io::Result<()> {
         self.sent_ahead.blocking_lock().retain(|volume, _| self.facts().volume(volume).is_some());
-        let entries = match fs::read_dir(&self.config.folder) {
+        let entries = match fs::read_dir(&self.config.directory) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
             entries => entries?,
         };

@@ -18,7 +18,7 @@ use crate::error::BackupError;
 use crate::handle::{Backups, Destination};
 use crate::requests::{Original, Outcome, Request};
 use crate::s3::RetryLimit;
-use crate::store::{Store, folder_of, one_piece};
+use crate::store::{Store, directory_of, one_piece};
 
 /// The longest reason for a failure that the cluster store keeps, in characters.
 const MAX_REASON: usize = 1_000;
@@ -66,7 +66,7 @@ impl Backups {
         }
         skein_events::finish(event.with_error(failure.as_ref()));
         let failure = failure.map(|reason| reason.chars().take(MAX_REASON).collect());
-        if let Err(error) = self.config.registry.propose(Command::RecordBackup { failure }).await {
+        if let Err(error) = self.config.cluster_store.propose(Command::RecordBackup { failure }).await {
             tracing::warn!(%error, "the result of a backup is not recorded");
         }
         result
@@ -78,8 +78,8 @@ impl Backups {
         destination: Destination,
         trigger: BackupTrigger,
     ) -> Result<Summary, BackupError> {
-        if let Some(outdated) = self.config.registry.outdated() {
-            return Err(BackupError::Unavailable(self.config.registry.explain(&outdated)));
+        if let Some(outdated) = self.config.cluster_store.outdated() {
+            return Err(BackupError::Unavailable(self.config.cluster_store.explain(&outdated)));
         }
         let key = destination.key;
         let store = &Store::create(&destination.store, RetryLimit::Minutes)?;
@@ -136,7 +136,7 @@ impl Draft<'_> {
             let stored = self.store_volume(facts, volume).await;
             if matches!(stored, Err(BackupError::Store { .. })) {
                 // The store may fail only for that node, or lack room only for that volume.
-                self.store.list(&folder_of(self.key)).await?;
+                self.store.list(&directory_of(self.key)).await?;
             }
             self.add(volume_part(&volume.id), &format!("volume {}", volume.id), stored);
         }
@@ -216,7 +216,7 @@ impl Draft<'_> {
 
     /// Adds the blobs of all images, and uploads those that the store lacks.
     async fn add_images(&mut self, facts: &Facts) -> Result<(), BackupError> {
-        let stored = self.store.list(&folder_of(self.key)).await?;
+        let stored = self.store.list(&directory_of(self.key)).await?;
         let mut sizes: BTreeMap<String, u64> = stored
             .iter()
             .filter_map(|object| Some((object.location.filename()?.to_owned(), object.size)))

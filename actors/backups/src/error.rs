@@ -5,7 +5,7 @@ use std::io;
 use serde::{Deserialize, Serialize};
 use skein_images::ImageError;
 use skein_machine::MachineError;
-use skein_storage::registry::ProposeError;
+use skein_storage::cluster_store::ProposeError;
 
 /// Each message names the next step. Nodes send these errors to each other.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]

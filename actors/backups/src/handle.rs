@@ -9,7 +9,7 @@ use folder_tree::SentAhead;
 use serde::{Deserialize, Serialize};
 use skein_api_types::backups::{BackupJson, BackupPlanJson, BackupStore, NamedVolumeJson, SetBackupPlan};
 use skein_clock as clock;
-use skein_cluster::SnapshotReader;
+use skein_cluster::ClusterViewReader;
 use skein_cluster::backhaul::Backhaul;
 use skein_cluster::identity::DataKey;
 use skein_cluster::sealed::BACKUP_CONTEXT;
@@ -18,7 +18,7 @@ use skein_locks::Locks;
 use skein_machine::Machines;
 use skein_model::facts::{BackupPlan, Command, DISKS_LEVEL, Facts, Volume};
 use skein_model::{NodeNumber, VolumeId};
-use skein_storage::registry::RaftRegistry;
+use skein_storage::cluster_store::RaftStore;
 
 use crate::cipher::PublicKey;
 use crate::error::BackupError;
@@ -26,7 +26,7 @@ use crate::jobs::Jobs;
 use crate::requests::Repositories;
 use crate::s3::RetryLimit;
 use crate::schedule::{maker, trouble};
-use crate::store::{Store, folder_of};
+use crate::store::{Store, directory_of};
 
 const DEFAULT_INTERVAL_MS: u64 = 24 * 3_600_000;
 const DEFAULT_KEEP: u32 = 14;
@@ -35,13 +35,13 @@ const DEFAULT_KEEP: u32 = 14;
 pub struct BackupsConfig {
     pub node: NodeNumber,
     /// The directory for archives on their way. It is emptied at the start.
-    pub folder: PathBuf,
+    pub directory: PathBuf,
     /// The directory for the keys of the repositories of this node's volumes.
-    pub keys_folder: PathBuf,
+    pub keys_directory: PathBuf,
     pub data_key: DataKey,
-    pub registry: RaftRegistry,
+    pub cluster_store: RaftStore,
     pub backhaul: Backhaul,
-    pub reader: SnapshotReader,
+    pub reader: ClusterViewReader,
     pub machines: Machines,
     pub images: Images,
 }
@@ -76,7 +76,7 @@ pub(crate) struct Destination {
 
 impl Backups {
     pub fn new(config: BackupsConfig) -> Self {
-        if let Err(error) = folder_tree::remove(&config.folder) {
+        if let Err(error) = folder_tree::remove(&config.directory) {
             tracing::warn!(%error, "the archives of the node's last run remain on the disk");
         }
         Self {
@@ -90,13 +90,13 @@ impl Backups {
     }
 
     pub(crate) fn facts(&self) -> Arc<Facts> {
-        self.config.registry.state()
+        self.config.cluster_store.state()
     }
 
     /// Creates the directory for archives. Only the node can enter it, because volumes contain set-user-id programs.
-    pub(crate) fn create_folder(&self) -> io::Result<()> {
+    pub(crate) fn create_directory(&self) -> io::Result<()> {
         std::os::unix::fs::DirBuilderExt::mode(fs::DirBuilder::new().recursive(true), 0o700)
-            .create(&self.config.folder)
+            .create(&self.config.directory)
     }
 
     pub(crate) fn is_alive(&self, node: NodeNumber) -> bool {
@@ -142,7 +142,7 @@ impl Backups {
     pub fn plan(&self) -> Result<BackupPlanJson, BackupError> {
         let (plan, destination) = self.destination()?;
         let facts = self.facts();
-        let keeper = plan.node.and(maker(&facts, self.config.registry.status().leader));
+        let keeper = plan.node.and(maker(&facts, self.config.cluster_store.status().leader));
         let named = |volume: &Arc<Volume>| NamedVolumeJson {
             id: volume.id.clone(),
             app: facts.app(volume.app).map(|app| app.name.clone()),
@@ -178,7 +178,7 @@ impl Backups {
         let mut node = before.as_ref().and_then(|before| before.node);
         if let Some(settings) = &change.store {
             self.try_store(settings, key).await?;
-            node = settings.is_folder().then_some(self.config.node);
+            node = settings.is_directory().then_some(self.config.node);
         }
         // A new store or key has no backup yet. New credentials, which may come every hour, must not put off the next.
         let is_same = known.as_ref().is_some_and(|known| {
@@ -205,7 +205,7 @@ impl Backups {
             complete_ms: history.and_then(|before| before.complete_ms),
             failure: history.and_then(|before| before.failure.clone()),
         };
-        self.config.registry.propose(Command::PutBackupPlan { plan }).await?;
+        self.config.cluster_store.propose(Command::PutBackupPlan { plan }).await?;
         Ok(())
     }
 
@@ -214,7 +214,7 @@ impl Backups {
             self.require_level(DISKS_LEVEL, "a session token")?;
         }
         let store = Store::create(settings, RetryLimit::Seconds)?;
-        let probe = format!("{}/probe.{}", folder_of(key), clock::unix_ms());
+        let probe = format!("{}/probe.{}", directory_of(key), clock::unix_ms());
         store.put(&probe, Vec::new()).await?;
         store.summaries().await?;
         if let Err(error) = store.delete(&probe.into()).await {

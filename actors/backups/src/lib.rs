@@ -6,7 +6,7 @@
 //! | module | job |
 //! |---|---|
 //! | `cipher` | the keys, the passwords of repositories, and the encryption of one object |
-//! | `store`, `s3`, `folder` | objects in a bucket or a directory |
+//! | `store`, `s3`, `directory` | objects in a bucket or a directory |
 //! | `catalog`, `opened` | which objects make a backup |
 //! | `repository`, `volumes` | the repository of a volume, and what its node does with it |
 //! | `requests`, `peers`, `jobs` | what nodes ask of each other |
@@ -20,8 +20,8 @@ mod archives;
 mod catalog;
 mod cipher;
 mod create;
+mod directory;
 mod error;
-mod folder;
 mod handle;
 mod jobs;
 mod opened;
@@ -40,8 +40,8 @@ mod verify;
 mod volumes;
 
 pub use cipher::{BackupKey, PublicKey};
+pub use directory::answer_directory_call;
 pub use error::BackupError;
-pub use folder::answer_folder_call;
 pub use handle::{Backups, BackupsConfig};
 pub use requests::Original;
 pub use schedule::{maker, trouble};

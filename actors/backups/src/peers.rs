@@ -74,7 +74,7 @@ impl Backups {
         let machines = &self.config.machines;
         if matches!(request, Request::AddVolume(..) | Request::Load { .. } | Request::AddMachine(_)) {
             // These need their app, which may have been restored a moment ago.
-            self.config.registry.catch_up().await?;
+            self.config.cluster_store.catch_up().await?;
         }
         match request {
             Request::Begin(number, request) => {
@@ -110,7 +110,7 @@ impl Backups {
     }
 
     async fn register(&self, copy: VolumeCopy, volume: Volume) -> Result<(), BackupError> {
-        self.config.registry.propose(Command::PutVolume { volume }).await?;
+        self.config.cluster_store.propose(Command::PutVolume { volume }).await?;
         Ok(copy.keep().await?)
     }
 }

@@ -12,7 +12,7 @@ use crate::error::BackupError;
 use crate::handle::Backups;
 use crate::requests::{Repositories, Request};
 use crate::retention;
-use crate::store::{Store, folder_of};
+use crate::store::{Store, directory_of};
 
 /// The names of objects.
 #[derive(Debug, Default)]
@@ -104,7 +104,7 @@ impl Store {
     }
 
     async fn remove_unneeded(&self, key: PublicKey, listed: &Listed) -> Result<(), BackupError> {
-        for object in self.list(&folder_of(key)).await? {
+        for object in self.list(&directory_of(key)).await? {
             let name = object.location.filename().unwrap_or_default();
             if !listed.needed.contains(name) && (is_old(&object) || listed.released.contains(name)) {
                 self.delete(&object.location).await?;
@@ -126,10 +126,10 @@ impl Store {
             for object in objects {
                 self.delete(&object.location).await?;
             }
-            self.in_folder(&repository, folder_tree::remove).await?;
+            self.in_directory(&repository, folder_tree::remove).await?;
         }
-        for folder in [folder_of(key), repositories_of(key)] {
-            self.in_folder(&folder, crate::folder::remove_abandoned).await?;
+        for directory in [directory_of(key), repositories_of(key)] {
+            self.in_directory(&directory, crate::directory::remove_abandoned).await?;
         }
         Ok(())
     }
@@ -158,8 +158,8 @@ mod tests {
 
     #[tokio::test]
     async fn pruning_keeps_the_newest_backups_the_last_complete_one_and_those_of_other_keys() {
-        let folder = tempfile::tempdir().unwrap();
-        let location = folder.path().display().to_string();
+        let directory = tempfile::tempdir().unwrap();
+        let location = directory.path().display().to_string();
         let store =
             Store::open(&BackupStore { location, ..BackupStore::default() }, RetryLimit::Seconds).unwrap();
         let [key, other] = [(); 2].map(|()| BackupKey::generate().public());

@@ -12,6 +12,6 @@ mod source;
 mod tests;
 
 pub(crate) use backend::Backend;
-pub(crate) use files::{Files, Folder};
+pub(crate) use files::{Directory, Files};
 pub(crate) use open::{Repository, forget, prune};
 pub(crate) use save::Saving;

@@ -74,7 +74,7 @@ impl Backups {
                 used_ms: skein_clock::unix_ms(),
                 ..Image::clone(image)
             };
-            self.config.registry.propose(Command::PutImage { image }).await?;
+            self.config.cluster_store.propose(Command::PutImage { image }).await?;
         }
         Ok(())
     }

@@ -33,7 +33,7 @@ pub(crate) struct Store {
 }
 
 /// The encrypted objects of one key.
-pub(crate) fn folder_of(key: PublicKey) -> String {
+pub(crate) fn directory_of(key: PublicKey) -> String {
     format!("objects/{}", key.id())
 }
 
@@ -50,7 +50,7 @@ fn without_xml(error: &str) -> String {
 impl Store {
     /// Opens a store, and creates its directory if that is missing.
     pub(crate) fn create(store: &BackupStore, patience: RetryLimit) -> Result<Self, BackupError> {
-        if store.is_folder() {
+        if store.is_directory() {
             let created = DirBuilder::new().recursive(true).mode(0o700).create(&store.location);
             created.map_err(|error| BackupError::unusable(store, error))?;
         }
@@ -64,10 +64,10 @@ impl Store {
                 let (bucket, prefix) = path.split_once('/').unwrap_or((path, ""));
                 Arc::new(PrefixStore::new(s3::bucket(store, bucket, patience)?, prefix))
             }
-            None if store.is_folder() => {
-                let folder = LocalFileSystem::new_with_prefix(location)
+            None if store.is_directory() => {
+                let directory = LocalFileSystem::new_with_prefix(location)
                     .map_err(|error| BackupError::unusable(store, error))?;
-                Arc::new(folder.with_fsync(true))
+                Arc::new(directory.with_fsync(true))
             }
             None => {
                 return Err(BackupError::unusable(
@@ -87,8 +87,8 @@ impl Store {
         }
     }
 
-    pub(crate) async fn list(&self, folder: &str) -> Result<Vec<ObjectMeta>, BackupError> {
-        self.objects.list(Some(&folder.into())).try_collect().await.map_err(|error| self.failed(&error))
+    pub(crate) async fn list(&self, directory: &str) -> Result<Vec<ObjectMeta>, BackupError> {
+        self.objects.list(Some(&directory.into())).try_collect().await.map_err(|error| self.failed(&error))
     }
 
     pub(crate) async fn put(&self, path: &str, bytes: Vec<u8>) -> Result<(), BackupError> {
@@ -103,12 +103,12 @@ impl Store {
     }
 
     /// Works on a path in the store if that is a directory. A bucket needs no such work.
-    pub(crate) async fn in_folder(
+    pub(crate) async fn in_directory(
         &self,
         path: &str,
         work: impl FnOnce(&std::path::Path) -> std::io::Result<()> + Send + 'static,
     ) -> Result<(), BackupError> {
-        if !self.settings.is_folder() {
+        if !self.settings.is_directory() {
             return Ok(());
         }
         let path = std::path::Path::new(&self.settings.location).join(path);
@@ -130,8 +130,8 @@ impl Store {
         size: u64,
         mut plain: ObjectChunks<'_>,
     ) -> Result<(), BackupError> {
-        self.in_folder("", move |folder| folder_tree::Disk::at(folder)?.check_room(size)).await?;
-        let path = format!("{}/{name}", folder_of(key));
+        self.in_directory("", move |directory| folder_tree::Disk::at(directory)?.check_room(size)).await?;
+        let path = format!("{}/{name}", directory_of(key));
         let part_bytes = PART_BYTES.max(size / 9_000) as usize;
         let mut writer = BufWriter::with_capacity(Arc::clone(&self.objects), path.into(), part_bytes)
             .with_max_concurrency(2);
@@ -159,7 +159,7 @@ impl Store {
 
     /// The plain bytes of an object. They end with an error unless it is whole.
     pub(crate) async fn unseal(&self, key: &BackupKey, name: &str) -> Result<ObjectChunks<'_>, BackupError> {
-        let sealed = match self.objects.get(&format!("{}/{name}", folder_of(key.public())).into()).await {
+        let sealed = match self.objects.get(&format!("{}/{name}", directory_of(key.public())).into()).await {
             Err(object_store::Error::NotFound { .. }) => return Err(BackupError::Damaged(name.to_owned())),
             found => found.map_err(|error| self.failed(&error))?.into_stream(),
         };

@@ -21,7 +21,7 @@ impl Backups {
     /// Makes the backups that are due, until it is cancelled.
     pub async fn run(self, cancel: CancellationToken) {
         let work = async move {
-            let registry = &self.config.registry;
+            let cluster_store = &self.config.cluster_store;
             let mut swept_ms = clock::monotonic_ms();
             // The plan of the last attempt. It stays the same if the result could not be recorded.
             let mut attempt: Option<(BackupPlan, u64)> = None;
@@ -49,12 +49,12 @@ impl Backups {
                 let is_repeated = attempt
                     .as_ref()
                     .is_some_and(|(last, at_ms)| *last == **plan && tick_ms - at_ms < RETRY_MS);
-                let is_free = registry.outdated().is_none()
+                let is_free = cluster_store.outdated().is_none()
                     && facts.restoring().is_none()
                     && self.busy.try_lock().is_ok();
                 if is_free
                     && !is_repeated
-                    && maker(&facts, registry.status().leader) == Some(self.config.node)
+                    && maker(&facts, cluster_store.status().leader) == Some(self.config.node)
                 {
                     // The result also goes to the log and to the cluster store.
                     let made =

@@ -9,7 +9,7 @@ use crate::handle::Backups;
 use crate::opened::Opened;
 use crate::requests::Request;
 use crate::s3::RetryLimit;
-use crate::store::folder_of;
+use crate::store::directory_of;
 
 impl Backups {
     pub async fn verify(&self, request: VerifyBackup) -> Result<VerifiedJson, BackupError> {
@@ -58,7 +58,7 @@ impl Backups {
         } else if object.is_blob() {
             backup
                 .store
-                .delete(&format!("{}/{}", folder_of(backup.key.public()), object.name).into())
+                .delete(&format!("{}/{}", directory_of(backup.key.public()), object.name).into())
                 .await?;
         }
         Ok(())

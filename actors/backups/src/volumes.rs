@@ -17,10 +17,10 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::catalog::{Object, StoredCopy, UNLISTED, repository_path};
 use crate::cipher::{PublicKey, Seal};
+use crate::directory::{self, unless_missing};
 use crate::error::BackupError;
-use crate::folder::{self, unless_missing};
 use crate::handle::Backups;
-use crate::repository::{self, Backend, Files, Folder, Repository, Saving};
+use crate::repository::{self, Backend, Directory, Files, Repository, Saving};
 use crate::requests::Repositories;
 use crate::s3::RetryLimit;
 use crate::store::Store;
@@ -45,7 +45,7 @@ impl KeyFile {
 
     fn write(&self, path: &Path) -> Result<(), BackupError> {
         let json = serde_json::to_vec(self)?;
-        Ok(folder::write(path, 0, &json, json.len() as u64)?)
+        Ok(directory::write(path, 0, &json, json.len() as u64)?)
     }
 
     fn credentials(&self) -> Credentials {
@@ -75,12 +75,12 @@ impl Access {
     }
 
     /// A damaged repository stays as it is for the backups that it has, and a new one takes its place.
-    fn begin(&self, folder: &Path, parent: Option<&StoredCopy>) -> Result<(Seal, Saving), BackupError> {
+    fn begin(&self, directory: &Path, parent: Option<&StoredCopy>) -> Result<(Seal, Saving), BackupError> {
         let begin = |own: KeyFile| {
             let repository = Repository::open(self.backend(own.seal), &own.credentials())?;
             Ok((
                 own.seal,
-                Saving::begin(repository, folder.to_owned(), parent.map(|parent| parent.snapshot))?,
+                Saving::begin(repository, directory.to_owned(), parent.map(|parent| parent.snapshot))?,
             ))
         };
         match self.own_key()?.filter(|own| !own.is_retired).map(begin) {
@@ -112,7 +112,7 @@ impl Access {
     fn clean_up(&self, scratch: &Path, has_failed: bool) -> Result<(), BackupError> {
         folder_tree::remove(&folder_tree::unfinished_name(scratch))?;
         if has_failed
-            && matches!(self.files, Files::Folder(_))
+            && matches!(self.files, Files::Directory(_))
             && let Some(own) = self.own_key()?
         {
             repository::prune(&self.backend(own.seal), &own.credentials())?;
@@ -129,10 +129,10 @@ impl Backups {
         volume: &VolumeId,
     ) -> Result<(Access, DropGuard), BackupError> {
         let store: BackupStore = serde_json::from_str(&repositories.store)?;
-        let files = if store.is_folder() {
+        let files = if store.is_directory() {
             let keeper = (repositories.keeper != self.config.node)
                 .then(|| (self.config.backhaul.clone(), repositories.keeper));
-            Files::Folder(Folder { location: store.location, keeper })
+            Files::Directory(Directory { location: store.location, keeper })
         } else {
             Files::Bucket(Store::open(&store, RetryLimit::Minutes)?)
         };
@@ -141,7 +141,7 @@ impl Backups {
             files,
             key: repositories.key,
             volume: volume.clone(),
-            key_file: self.config.keys_folder.join(volume.as_str()),
+            key_file: self.config.keys_directory.join(volume.as_str()),
             runtime: Handle::current(),
             cancel: cancel.clone(),
         };
@@ -176,8 +176,8 @@ impl Backups {
         let machines = &self.config.machines;
         let volume = access.volume.clone();
         // The volume is not held during uploads, which would let deploys wait for the store.
-        let folder = machines.hold_volume(&volume).await?.folder;
-        let (seal, saving) = spawn_blocking(move || access.begin(&folder, parent.as_ref())).await??;
+        let directory = machines.hold_volume(&volume).await?.directory;
+        let (seal, saving) = spawn_blocking(move || access.begin(&directory, parent.as_ref())).await??;
         let (saving, capture) = spawn_blocking(move || saving.prepare(&scratch)).await??;
         let moment = machines.hold_volume(&volume).await?.complete(capture).await?;
         spawn_blocking(move || {
@@ -196,9 +196,10 @@ impl Backups {
         to: &Volume,
     ) -> Result<VolumeCopy, BackupError> {
         let (access, _cancel) = self.access(repositories, &copy.volume)?;
-        let fill = |folder: PathBuf, shift| async move {
-            let restore =
-                move || access.open(&copy, password)?.restore(copy.snapshot, &copy.volume, &folder, &shift);
+        let fill = |directory: PathBuf, shift| async move {
+            let restore = move || {
+                access.open(&copy, password)?.restore(copy.snapshot, &copy.volume, &directory, &shift)
+            };
             spawn_blocking(restore).await?
         };
         self.config.machines.fill_new_volume(&to.id, to.app, fill).await
@@ -244,7 +245,7 @@ impl Backups {
 
     pub(crate) async fn retire(&self, copy: StoredCopy) -> Result<(), BackupError> {
         let _turn = self.repository_locks.lock(copy.volume.clone()).await;
-        let path = self.config.keys_folder.join(copy.volume.as_str());
+        let path = self.config.keys_directory.join(copy.volume.as_str());
         spawn_blocking(move || match KeyFile::read(&path)? {
             Some(own) if own.seal == copy.seal => KeyFile { is_retired: true, ..own }.write(&path),
             Some(_) | None => Ok(()),
@@ -254,9 +255,9 @@ impl Backups {
 
     /// Removes the keys of volumes that are gone. Blocks.
     pub(crate) fn sweep_keys(&self) -> std::io::Result<()> {
-        for entry in unless_missing(fs::read_dir(&self.config.keys_folder))?.into_iter().flatten() {
+        for entry in unless_missing(fs::read_dir(&self.config.keys_directory))?.into_iter().flatten() {
             let entry = entry?;
-            if self.config.registry.outdated().is_none()
+            if self.config.cluster_store.outdated().is_none()
                 && let Ok(volume) = entry.file_name().to_string_lossy().parse()
                 && self.facts().volume(&volume).is_none()
             {

@@ -148,7 +148,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hosts_file_of_the_computer_is_ignored() {
+    fn hosts_file_of_the_host_is_ignored() {
         let resolver = Resolver::new(&["127.0.0.1:53".parse().unwrap()]).unwrap();
         assert_eq!(resolver.0.options().use_hosts_file, ResolveHosts::Never);
     }

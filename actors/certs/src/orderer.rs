@@ -24,7 +24,7 @@ use skein_model::facts::{
 };
 use skein_model::{AppId, HostName, NodeNumber, Random as _};
 use skein_progress as progress;
-use skein_storage::registry::{ProposeError, RaftRegistry, Registry as _};
+use skein_storage::cluster_store::{ClusterStore as _, ProposeError, RaftStore};
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -56,7 +56,7 @@ pub type Barrier = Arc<dyn Fn() -> BoxFuture<'static, Result<(), String>> + Send
 pub struct Orderer {
     config: AcmeConfig,
     node: NodeNumber,
-    registry: RaftRegistry,
+    cluster_store: RaftStore,
     resolver: Resolver,
     data_key: DataKey,
     barrier: Barrier,
@@ -85,18 +85,18 @@ impl Orderer {
     pub fn new(
         config: AcmeConfig,
         node: NodeNumber,
-        registry: RaftRegistry,
+        cluster_store: RaftStore,
         resolver: Resolver,
         data_key: DataKey,
         barrier: Barrier,
     ) -> Self {
         let (authority, validation_limit) = Default::default();
-        Self { config, node, registry, resolver, data_key, barrier, authority, validation_limit }
+        Self { config, node, cluster_store, resolver, data_key, barrier, authority, validation_limit }
     }
 
     /// Processes host names until cancelled.
     pub async fn run(self: Arc<Self>, cancel: CancellationToken) {
-        let mut states = self.registry.watch();
+        let mut states = self.cluster_store.watch();
         let mut work = JoinSet::new();
         let mut busy = BTreeSet::new();
         let mut lease_end_ms = 0;
@@ -193,7 +193,7 @@ impl Orderer {
             return 0;
         }
         let lease = Lease { duty: Duty::Certificates, node: self.node, until_ms: now_ms + LEASE_MS };
-        match self.registry.propose(Command::TakeLease { lease }).await {
+        match self.cluster_store.propose(Command::TakeLease { lease }).await {
             Ok(_) => lease.until_ms,
             Err(ProposeError::Refused(Refusal::LeaseHeld(_))) => 0,
             Err(error) => {
@@ -206,7 +206,7 @@ impl Orderer {
 
     async fn release_lease(&self, now_ms: u64) {
         let lease = Lease { duty: Duty::Certificates, node: self.node, until_ms: now_ms };
-        if let Err(error) = self.registry.propose(Command::TakeLease { lease }).await {
+        if let Err(error) = self.cluster_store.propose(Command::TakeLease { lease }).await {
             tracing::debug!(%error, "the lease for ordering certificates was not released; it expires by itself");
         }
     }
@@ -214,8 +214,8 @@ impl Orderer {
     /// Writes to the cluster store and waits until this node's copy contains the change, because the next
     /// decision depends on that copy.
     async fn propose(&self, command: Command) -> Result<(), ProposeError> {
-        let (_, index) = self.registry.propose(command).await?;
-        let mut states = self.registry.watch();
+        let (_, index) = self.cluster_store.propose(command).await?;
+        let mut states = self.cluster_store.watch();
         let applied = states.wait_for(|(applied, _)| *applied >= index);
         match tokio::time::timeout(APPLY_TIMEOUT, applied).await {
             Ok(Ok(_)) => Ok(()),
@@ -341,7 +341,7 @@ impl Orderer {
             let this = Arc::clone(&this);
             Box::pin(async move { this.publish_challenge(challenge).await })
         };
-        let facts = self.registry.state();
+        let facts = self.cluster_store.state();
         let replaced = facts
             .certificate(pending.host.as_str(), Source::Acme)
             .and_then(|certificate| certificate.chain.first());
@@ -449,7 +449,7 @@ impl Orderer {
         let mut authority = self.authority.lock().await;
         if authority.is_none() {
             let directory = self.directory()?;
-            let known = self.registry.state().acme_account(directory).cloned();
+            let known = self.cluster_store.state().acme_account(directory).cloned();
             let credentials = known.and_then(|known| {
                 let decrypted = self.data_key.open(context(directory), &known.credentials);
                 decrypted

@@ -13,12 +13,12 @@ use hickory_proto::rr::rdata::opt::ClientSubnet;
 use hickory_proto::rr::{LowerName, Name};
 use skein_clock as clock;
 use skein_cluster::metrics::Families;
-use skein_cluster::{BoxFuture, SnapshotReader};
+use skein_cluster::{BoxFuture, ClusterViewReader};
 use skein_entropy::Entropy;
 use skein_model::RegionCode;
+use skein_model::cluster_view::ClusterView;
 use skein_model::edges::Edges;
 use skein_model::sampling::{Sampler, Sampling};
-use skein_model::snapshot::Snapshot;
 use skein_model::suspicion::Proximity;
 use skein_model::tls::is_local;
 
@@ -77,7 +77,7 @@ pub struct Dns(Arc<Inner>);
 
 struct Inner {
     config: DnsConfig,
-    reader: SnapshotReader,
+    reader: ClusterViewReader,
     proximity: Arc<dyn Proximity + Send + Sync>,
     /// It can't be upgraded while no DNS actor runs.
     forwarder: ArcSwap<Weak<Forwarder>>,
@@ -105,7 +105,7 @@ impl Dns {
     /// Returns a server that answers from the cluster views of `reader`.
     pub fn new(
         config: DnsConfig,
-        reader: SnapshotReader,
+        reader: ClusterViewReader,
         proximity: Arc<dyn Proximity + Send + Sync>,
     ) -> Self {
         let waiting = WaitingQueries::new(config.max_waiting_per_client);
@@ -258,12 +258,14 @@ impl Dns {
     fn decide(&self, name: &Name, kind: Kind, rotation: u16, client: DnsClient) -> Answer {
         let labels: Vec<&[u8]> = name.iter().collect();
         let question = Question { name: &labels, kind, rotation };
-        let snapshot = self.0.reader.load();
-        let Some(network) = client.network() else { return self.public_answer(&question, &snapshot, None) };
-        let context = QueryContext { network, snapshot: &snapshot, proximity: &*self.0.proximity };
+        let cluster_view = self.0.reader.load();
+        let Some(network) = client.network() else {
+            return self.public_answer(&question, &cluster_view, None);
+        };
+        let context = QueryContext { network, cluster_view: &cluster_view, proximity: &*self.0.proximity };
         let answer = dns::answer_private(&question, &context);
         if answer == Answer::NotInZone {
-            self.base_domain_answer(&question, &snapshot, client)
+            self.base_domain_answer(&question, &cluster_view, client)
         } else {
             answer
         }
@@ -272,24 +274,30 @@ impl Dns {
     fn public_answer(
         &self,
         question: &Question<'_>,
-        snapshot: &Snapshot,
+        cluster_view: &ClusterView,
         edges: Option<&dyn Fn(bool) -> Vec<IpAddr>>,
     ) -> Answer {
         let DnsConfig { servers, authorities, .. } = &self.0.config;
         let known = self.0.steering.edges.load();
         let servers = if servers.is_empty() { &known.name_servers } else { servers };
-        let zone = PublicZone { serial: snapshot.applied as u32, servers, authorities, edges };
-        dns::answer_public(question, &snapshot.registry, zone)
+        let zone = PublicZone { serial: cluster_view.applied as u32, servers, authorities, edges };
+        dns::answer_public(question, &cluster_view.cluster_store, zone)
     }
 
     /// Answers names below the base domain for clients in a private network. The base domain of a testbed
     /// exists only on this server. If the base domain is in public DNS, this server answers only for existing
     /// records, because the domain's owner may have other names there. The base domain itself has only SOA and NS
     /// records here. Queries for its other records are forwarded in both cases.
-    fn base_domain_answer(&self, question: &Question<'_>, snapshot: &Snapshot, client: DnsClient) -> Answer {
-        let edges = |is_ipv4| self.edges_for_member(snapshot, client, is_ipv4, question.rotation);
-        let answer = self.public_answer(question, snapshot, Some(&edges));
-        let local = snapshot.registry.settings().is_some_and(|settings| is_local(&settings.base_domain));
+    fn base_domain_answer(
+        &self,
+        question: &Question<'_>,
+        cluster_view: &ClusterView,
+        client: DnsClient,
+    ) -> Answer {
+        let edges = |is_ipv4| self.edges_for_member(cluster_view, client, is_ipv4, question.rotation);
+        let answer = self.public_answer(question, cluster_view, Some(&edges));
+        let local =
+            cluster_view.cluster_store.settings().is_some_and(|settings| is_local(&settings.base_domain));
         let apex = matches!(&answer, Answer::NoData(zone) if zone.label_count == question.name.len());
         let found = matches!(answer, Answer::Records { .. });
         if found || (local && !apex) { answer } else { Answer::NotInZone }
@@ -299,14 +307,14 @@ impl Dns {
     /// clients get those of the nearest ready edges.
     fn edges_for_member(
         &self,
-        snapshot: &Snapshot,
+        cluster_view: &ClusterView,
         client: DnsClient,
         is_ipv4: bool,
         rotation: u16,
     ) -> Vec<IpAddr> {
         if let DnsClient::Member(member) = client
             && !member.is_peer()
-            && let own @ [_, ..] = snapshot.registry.addresses_of_node(member.node)
+            && let own @ [_, ..] = cluster_view.cluster_store.addresses_of_node(member.node)
         {
             return own.iter().copied().filter(|ip| ip.is_ipv4() == is_ipv4).collect();
         }

@@ -4,8 +4,8 @@ use hickory_proto::op::{Header, ResponseCode};
 use hickory_proto::serialize::binary::BinDecodable as _;
 use skein_model::MachineId;
 use skein_model::attr::{self, SPAN_TARGET};
+use skein_model::cluster_view::ClusterView;
 use skein_model::event::{AppLabel, TraceKind};
-use skein_model::snapshot::Snapshot;
 use tracing::field::Empty;
 
 use crate::client::{DnsClient, Transport};
@@ -14,9 +14,9 @@ use crate::request::ClientRequest;
 pub(crate) struct QuerySpan(tracing::Span);
 
 impl QuerySpan {
-    pub(crate) fn begin(request: &ClientRequest, transport: Transport, snapshot: &Snapshot) -> Self {
+    pub(crate) fn begin(request: &ClientRequest, transport: Transport, cluster_view: &ClusterView) -> Self {
         let question = request.question();
-        let machine = machine_of(request.client, snapshot);
+        let machine = machine_of(request.client, cluster_view);
         let client = match request.client {
             DnsClient::Member(address) => Some(address.address().into()),
             DnsClient::Public(address) => Some(address),
@@ -56,9 +56,9 @@ impl QuerySpan {
     }
 }
 
-fn machine_of(client: DnsClient, snapshot: &Snapshot) -> Option<(MachineId, AppLabel)> {
+fn machine_of(client: DnsClient, cluster_view: &ClusterView) -> Option<(MachineId, AppLabel)> {
     let DnsClient::Member(address) = client else { return None };
-    let mut machines = snapshot.nodes.get(&address.node)?.machines.values();
+    let mut machines = cluster_view.nodes.get(&address.node)?.machines.values();
     let record = &machines.find(|machine| machine.record.number == address.number)?.record;
-    Some((record.id, snapshot.registry.app_label(record.app)?))
+    Some((record.id, cluster_view.cluster_store.app_label(record.app)?))
 }

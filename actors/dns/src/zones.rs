@@ -52,7 +52,7 @@ struct ClusterZones {
 }
 
 impl ClusterZones {
-    fn search_snapshot(&self) -> Result<LookupControlFlow<AuthLookup>, ResponseCode> {
+    fn search_cluster_view(&self) -> Result<LookupControlFlow<AuthLookup>, ResponseCode> {
         let request = &self.exchange.request;
         let question = request.question().ok_or(ResponseCode::FormErr)?;
         if question.query_class() != DNSClass::IN
@@ -98,7 +98,7 @@ impl ZoneHandler for ClusterZones {
         _: &Request,
         _: LookupOptions,
     ) -> (LookupControlFlow<AuthLookup>, Option<TSigResponseContext>) {
-        let result = self.search_snapshot().unwrap_or_else(|code| {
+        let result = self.search_cluster_view().unwrap_or_else(|code| {
             // hickory would make a negative answer of any other error, and clients would cache it.
             self.exchange.findings.get_or_init(|| Findings { code: Some(code), ..Findings::default() });
             Break(Err(ResponseCode::Refused.into()))

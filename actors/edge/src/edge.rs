@@ -20,10 +20,10 @@ use skein_clock as clock;
 use skein_cluster::BoxFuture;
 use skein_cluster::backhaul::{Backhaul, FrameStream, Peers};
 use skein_cluster::metrics::Families;
-use skein_cluster::{LocalReader, SnapshotReader};
+use skein_cluster::{ClusterViewReader, LocalReader};
+use skein_model::cluster_view::ClusterView;
 use skein_model::proxy_header::{ProxiedAddresses, Version};
 use skein_model::region::Regions;
-use skein_model::snapshot::Snapshot;
 use skein_model::wire::{FreeSlot, Invalidation, Preamble};
 use skein_model::{MachineId, NodeNumber, proxy_header};
 use skein_routing::explain::{RequestRecord, RequestRef};
@@ -126,7 +126,7 @@ impl Edge {
     /// Creates an edge without listeners.
     pub fn new(
         config: EdgeConfig,
-        reader: SnapshotReader,
+        reader: ClusterViewReader,
         local: LocalReader,
         backhaul: Backhaul,
         peers: Arc<Peers>,
@@ -262,9 +262,9 @@ impl Edge {
     pub async fn connect(&self, client: SocketAddr, public: SocketAddr) -> io::Result<TcpStream> {
         let state = &self.0.state;
         self.until_accepting().await;
-        let is_pending = |snapshot: &Snapshot| config_wait::is_service_pending(snapshot, public);
-        let snapshot = config_wait::wait_while(state, is_pending).await;
-        if hosts::port_handlers(&snapshot, public).is_none() {
+        let is_pending = |cluster_view: &ClusterView| config_wait::is_service_pending(cluster_view, public);
+        let cluster_view = config_wait::wait_while(state, is_pending).await;
+        if hosts::port_handlers(&cluster_view, public).is_none() {
             return Err(io::ErrorKind::ConnectionRefused.into());
         }
         let listener = self.map_with_proxy_header(public).await.map_err(io::Error::other)?;
@@ -349,13 +349,16 @@ impl Edge {
     /// whether a queued request was waiting for that Machine.
     pub fn on_free_slot(&self, free_slot: &FreeSlot) -> bool {
         let state = &self.0.state;
-        let snapshot = state.reader.load();
+        let cluster_view = state.reader.load();
         let Some(machine) =
-            snapshot.machine(free_slot.machine).filter(|machine| machine.record.app == free_slot.app)
+            cluster_view.machine(free_slot.machine).filter(|machine| machine.record.app == free_slot.app)
         else {
             return false;
         };
-        state.estimates.of(free_slot.machine, &snapshot).record_worker_count(free_slot.load, state.now_ms());
+        state
+            .estimates
+            .of(free_slot.machine, &cluster_view)
+            .record_worker_count(free_slot.load, state.now_ms());
         let serves_port = |port| {
             let found = machine.config.as_ref().and_then(|config| config.tcp_service(port));
             found.is_some_and(|(index, ..)| index == usize::from(free_slot.service))
@@ -505,17 +508,17 @@ impl Edge {
         let state = &self.0.state;
         let region = state.config.region.as_str();
         let host = state.config.node_name.as_str();
-        let snapshot = state.reader.load();
+        let cluster_view = state.reader.load();
         let parts = [
             state.metrics.report(
-                &snapshot,
+                &cluster_view,
                 state.worker.local(),
                 state.worker.hints(),
                 state.queue.len(),
                 region,
                 host,
             ),
-            crate::client::tls::expiry::render(&snapshot.registry, clock::unix_ms(), region, host),
+            crate::client::tls::expiry::render(&cluster_view.cluster_store, clock::unix_ms(), region, host),
             state.replay_cache.render(state.now_ms(), state.edges.undelivered(), region, host),
             self.0.udp.metrics(),
         ];

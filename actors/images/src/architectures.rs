@@ -22,9 +22,9 @@ const MAX_KNOWN: usize = 20_000;
 impl Images {
     /// Nodes of earlier versions do not tell theirs, and are left out.
     fn architectures_of_nodes(&self) -> BTreeMap<NodeNumber, String> {
-        let snapshot = self.0.config.reader.load();
-        let level = snapshot.registry.level();
-        let stated = snapshot.nodes.iter().filter_map(|(number, node)| {
+        let cluster_view = self.0.config.reader.load();
+        let level = cluster_view.cluster_store.level();
+        let stated = cluster_view.nodes.iter().filter_map(|(number, node)| {
             Some((*number, Build::from_record(&node.record.build, level).architecture?))
         });
         stated.collect()

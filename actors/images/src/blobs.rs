@@ -41,9 +41,9 @@ pub(crate) fn check_space(file: &File) -> Result<(), ImageError> {
 }
 
 /// Creates a directory that only the node can enter. Images contain set-user-id programs.
-pub(crate) fn create_private(folder: PathBuf) -> io::Result<PathBuf> {
-    fs::DirBuilder::new().recursive(true).mode(0o700).create(&folder)?;
-    Ok(folder)
+pub(crate) fn create_private(directory: PathBuf) -> io::Result<PathBuf> {
+    fs::DirBuilder::new().recursive(true).mode(0o700).create(&directory)?;
+    Ok(directory)
 }
 
 #[derive(Debug, Clone)]
@@ -57,8 +57,8 @@ pub(crate) struct BlobStore {
 }
 
 impl BlobStore {
-    pub(crate) fn open(folder: &Path) -> io::Result<Self> {
-        let below = |name| create_private(folder.join(name));
+    pub(crate) fn open(directory: &Path) -> io::Result<Self> {
+        let below = |name| create_private(directory.join(name));
         Ok(Self { blobs: below("blobs")?, partial: below("partial")?, grants: below("grants")? })
     }
 

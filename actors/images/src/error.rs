@@ -4,7 +4,7 @@ use std::io;
 
 use serde::{Deserialize, Serialize};
 use skein_model::facts::Refusal;
-use skein_storage::registry::ProposeError;
+use skein_storage::cluster_store::ProposeError;
 
 /// The messages are for users. Nodes send these errors to each other.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
@@ -55,7 +55,7 @@ impl From<ProposeError> for ImageError {
             ProposeError::Refused(refusal @ Refusal::NotFound(_)) => Self::NotFound(refusal.to_string()),
             ProposeError::Refused(refusal @ Refusal::ImageInUse) => Self::InUse(refusal.to_string()),
             ProposeError::Refused(refusal) => Self::Invalid(refusal.to_string()),
-            ProposeError::NoMajority { .. }
+            ProposeError::NoQuorum { .. }
             | ProposeError::LevelTooLow { .. }
             | ProposeError::Timeout
             | ProposeError::DiskFull

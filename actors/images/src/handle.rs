@@ -6,14 +6,14 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 
-use skein_cluster::SnapshotReader;
+use skein_cluster::ClusterViewReader;
 use skein_cluster::backhaul::Backhaul;
 use skein_locks::Locks;
 use skein_model::facts::Facts;
 use skein_model::image::{Digest, PullProgress};
 use skein_model::suspicion::Proximity as _;
 use skein_model::{AppId, NodeNumber, OrgId};
-use skein_storage::registry::RaftRegistry;
+use skein_storage::cluster_store::RaftStore;
 use tokio_util::task::TaskTracker;
 
 use crate::blobs::{BlobStore, create_private};
@@ -27,10 +27,10 @@ use crate::trees::Trees;
 pub struct ImagesConfig {
     pub node: NodeNumber,
     /// Created if it is missing.
-    pub folder: PathBuf,
-    pub registry: RaftRegistry,
+    pub directory: PathBuf,
+    pub cluster_store: RaftStore,
     pub backhaul: Backhaul,
-    pub reader: SnapshotReader,
+    pub reader: ClusterViewReader,
     pub mirrors: Mirrors,
     /// Refuses the addresses that Machines can't reach.
     pub check_address: AddressCheck,
@@ -65,10 +65,10 @@ impl fmt::Debug for Images {
 
 impl Images {
     pub fn open(config: ImagesConfig) -> io::Result<Self> {
-        let folder = create_private(config.folder.clone())?;
+        let directory = create_private(config.directory.clone())?;
         Ok(Self(Arc::new(ImageParts {
-            store: BlobStore::open(&folder)?,
-            trees: Trees::open(&folder)?,
+            store: BlobStore::open(&directory)?,
+            trees: Trees::open(&directory)?,
             transfers: Transfers::default(),
             transfer_locks: Locks::default(),
             pull_locks: Locks::default(),
@@ -86,7 +86,7 @@ impl Images {
     }
 
     pub(crate) fn facts(&self) -> Arc<Facts> {
-        self.0.config.registry.state()
+        self.0.config.cluster_store.state()
     }
 
     pub(crate) fn org_of(&self, app: AppId) -> Result<OrgId, ImageError> {

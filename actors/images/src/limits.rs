@@ -5,7 +5,7 @@ pub const MAX_IMAGE_BYTES: u64 = 8 << 30;
 /// The layers of one image together, after decompression.
 pub const MAX_UNPACKED_BYTES: u64 = 16 << 30;
 /// The files of a directory that is packed.
-pub const MAX_FOLDER_BYTES: u64 = 2 << 30;
+pub const MAX_DIRECTORY_BYTES: u64 = 2 << 30;
 /// A manifest, an index or a configuration.
 pub const MAX_DOCUMENT_BYTES: u64 = 4 << 20;
 pub const MAX_LAYERS: usize = 128;

@@ -16,7 +16,7 @@ const DOCKER_MANIFEST: &str = "application/vnd.docker.distribution.manifest.v2+j
 const DOCKER_INDEX: &str = "application/vnd.docker.distribution.manifest.list.v2+json";
 pub(crate) const MEDIA_TYPES: [&str; 4] = [OCI_MANIFEST, OCI_INDEX, DOCKER_MANIFEST, DOCKER_INDEX];
 /// The label of an image that is a packed directory.
-pub(crate) const FOLDER_LABEL: &str = "dev.skein.folder";
+pub(crate) const DIRECTORY_LABEL: &str = "dev.skein.folder";
 
 /// The architecture of this binary, by the name that images use.
 pub fn own_architecture() -> &'static str {
@@ -224,14 +224,14 @@ impl ProcessConfig {
             ImageError::Invalid(format!("the image's configuration can't be read: {error}"))
         })?;
         let config = config.unwrap_or_default();
-        if !config.is_folder() && (platform.os != "linux" || platform.architecture != architecture) {
+        if !config.is_directory() && (platform.os != "linux" || platform.architecture != architecture) {
             return Err(wrong_platform([platform].iter(), architecture));
         }
         Ok(config)
     }
 
-    pub fn is_folder(&self) -> bool {
-        self.labels.as_ref().is_some_and(|labels| labels.contains_key(FOLDER_LABEL))
+    pub fn is_directory(&self) -> bool {
+        self.labels.as_ref().is_some_and(|labels| labels.contains_key(DIRECTORY_LABEL))
     }
 }
 

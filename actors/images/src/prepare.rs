@@ -36,7 +36,7 @@ pub struct PreparedImage {
 /// The directory for what one run of a Machine writes, with the directories `upper`, `work` and `merged` of an overlay.
 #[derive(Debug)]
 pub struct Scratch {
-    pub folder: PathBuf,
+    pub directory: PathBuf,
     _lock: File,
 }
 
@@ -69,7 +69,7 @@ impl Images {
         self.add_to_app(app, &image).await?;
         Ok(PinnedImage {
             digest: image.digest,
-            is_folder: process.is_folder(),
+            is_directory: process.is_directory(),
             stop_signal: process.stop_signal,
         })
     }
@@ -89,13 +89,13 @@ impl Images {
             self.add_to_app(app, &*self.image(image.app, *part)?).await?;
         }
         self.add_to_app(app, &image).await?;
-        Ok(PinnedImage { digest: image.digest, is_folder: false, stop_signal: None })
+        Ok(PinnedImage { digest: image.digest, is_directory: false, stop_signal: None })
     }
 
     async fn add_to_app(&self, app: AppId, image: &Image) -> Result<(), ImageError> {
         if self.facts().image(app, image.digest).is_none() {
             let copy = Image { app, tags: BTreeSet::new(), ..image.clone() };
-            self.0.config.registry.propose(Command::PutImage { image: copy }).await?;
+            self.0.config.cluster_store.propose(Command::PutImage { image: copy }).await?;
         }
         Ok(())
     }
@@ -132,8 +132,8 @@ impl Images {
             }
         };
         let spec = user.or_else(|| process.user.clone()).unwrap_or_default();
-        let folder = tree.clone();
-        let user = spawn_blocking(move || ImageUser::read(&users_root(&folder), &spec)).await??;
+        let directory = tree.clone();
+        let user = spawn_blocking(move || ImageUser::read(&users_root(&directory), &spec)).await??;
         Ok(PreparedImage { tree, ownership, process, user, _lock: lock })
     }
 
@@ -142,13 +142,13 @@ impl Images {
     /// # Errors
     /// When the disk fails.
     pub fn scratch(&self, machine: MachineId, image: &PreparedImage) -> Result<Scratch, ImageError> {
-        let (folder, lock) = self.0.trees.create_run(&machine.to_string())?;
+        let (directory, lock) = self.0.trees.create_run(&machine.to_string())?;
         for name in ["upper", "work", "merged"] {
-            fs::create_dir(folder.join(name))?;
+            fs::create_dir(directory.join(name))?;
         }
         // The top of an overlay has the attributes of its upper directory.
-        image.ownership.on_server(0, 0).apply(&File::open(folder.join("upper"))?, 0o755)?;
-        Ok(Scratch { folder, _lock: lock })
+        image.ownership.on_server(0, 0).apply(&File::open(directory.join("upper"))?, 0o755)?;
+        Ok(Scratch { directory, _lock: lock })
     }
 
     /// The writable layers of the Machines that run. Blocks.

@@ -11,7 +11,7 @@ use skein_model::facts::{Command, Image};
 use skein_model::image::{Blob, Digest, PullProgress};
 use skein_model::suspicion::Proximity as _;
 use skein_model::{AppId, NodeNumber, OrgId};
-use skein_storage::registry::Registry as _;
+use skein_storage::cluster_store::ClusterStore as _;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::blobs::digest_of;
@@ -73,7 +73,7 @@ impl Images {
                 }
                 Ok(answer) => {
                     let (digest, index): (Digest, u64) = answer?;
-                    let mut states = self.0.config.registry.watch();
+                    let mut states = self.0.config.cluster_store.watch();
                     let applied =
                         timeout(CATCH_UP_TIMEOUT, states.wait_for(|(applied, _)| *applied >= index));
                     let behind =
@@ -119,7 +119,7 @@ impl Images {
     async fn pull_here(&self, pull: Pull) -> Result<(Digest, u64), ImageError> {
         if self.org_of(pull.app).is_err() {
             // The app may be only moments old.
-            self.0.config.registry.catch_up().await?;
+            self.0.config.cluster_store.catch_up().await?;
         }
         let event =
             skein_events::event(EventKind::ImagePull, format!("{} is pulled from its registry", pull.name));
@@ -141,7 +141,7 @@ impl Images {
                     ..Image::clone(&image)
                 };
                 let digest = image.digest;
-                return Ok((digest, self.0.config.registry.propose(Command::PutImage { image }).await?.1));
+                return Ok((digest, self.0.config.cluster_store.propose(Command::PutImage { image }).await?.1));
             }
         };
         let lock = self.0.pull_locks.lock(org).await;

@@ -141,7 +141,7 @@ impl Images {
             holders: second.into_iter().chain([self.0.config.node]).collect(),
             users: BTreeSet::new(),
         };
-        let (_, index) = self.0.config.registry.propose(Command::PutImage { image }).await?;
+        let (_, index) = self.0.config.cluster_store.propose(Command::PutImage { image }).await?;
         Ok((digest, index))
     }
 

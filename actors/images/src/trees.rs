@@ -57,10 +57,10 @@ pub(crate) struct Trees {
 }
 
 impl Trees {
-    pub(crate) fn open(folder: &Path) -> io::Result<Self> {
-        let trees = create_private(folder.join("trees"))?;
-        let runs = create_private(folder.join("runs"))?;
-        Ok(Self { trees, runs, ranges: Mutex::new(folder.join("ranges.json")) })
+    pub(crate) fn open(directory: &Path) -> io::Result<Self> {
+        let trees = create_private(directory.join("trees"))?;
+        let runs = create_private(directory.join("runs"))?;
+        Ok(Self { trees, runs, ranges: Mutex::new(directory.join("ranges.json")) })
     }
 
     pub(crate) fn range_of(&self, org: OrgId) -> io::Result<Ownership> {
@@ -117,9 +117,9 @@ impl Trees {
 
     /// Creates and locks a directory that is removed once its locks are gone.
     pub(crate) fn create_run(&self, name: &str) -> io::Result<(PathBuf, File)> {
-        let folder = tempfile::Builder::new().prefix(&format!("{name}-")).tempdir_in(&self.runs)?.keep();
-        let lock = lock(&folder)?;
-        Ok((folder, lock))
+        let directory = tempfile::Builder::new().prefix(&format!("{name}-")).tempdir_in(&self.runs)?.keep();
+        let lock = lock(&directory)?;
+        Ok((directory, lock))
     }
 
     /// Discards the trees that are unlocked and that `keep` does not accept by their digest and the time since their
@@ -190,14 +190,14 @@ fn boot_id() -> io::Result<Vec<u8>> {
     fs::read("/proc/sys/kernel/random/boot_id")
 }
 
-fn lock(folder: &Path) -> io::Result<File> {
-    let file = File::open(folder)?;
+fn lock(directory: &Path) -> io::Result<File> {
+    let file = File::open(directory)?;
     file.lock_shared()?;
     Ok(file)
 }
 
-fn lock_if_unused(folder: &Path) -> io::Result<Option<File>> {
-    let file = File::open(folder)?;
+fn lock_if_unused(directory: &Path) -> io::Result<Option<File>> {
+    let file = File::open(directory)?;
     match file.try_lock() {
         Ok(()) => Ok(Some(file)),
         Err(fs::TryLockError::WouldBlock) => Ok(None),

@@ -23,12 +23,12 @@ use crate::trees::Ownership;
 /// Unpacks layers, the lowest first, into an empty directory. Blocks.
 pub(crate) fn unpack(
     layers: &[PathBuf],
-    folder: &Path,
+    directory: &Path,
     ownership: Ownership,
     progress: &Progress,
 ) -> Result<(), ImageError> {
-    ownership.on_server(0, 0).apply(&File::open(folder)?, 0o755)?;
-    let root = Root::open(folder)?;
+    ownership.on_server(0, 0).apply(&File::open(directory)?, 0o755)?;
+    let root = Root::open(directory)?;
     let totals = Totals::default();
     for (number, path) in (1..).zip(layers) {
         let applied =

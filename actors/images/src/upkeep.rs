@@ -100,7 +100,7 @@ impl Images {
     fn current_facts(&self) -> Option<Arc<Facts>> {
         self.0
             .config
-            .registry
+            .cluster_store
             .outdated()
             .is_none()
             .then(|| self.facts())
@@ -125,7 +125,7 @@ impl Images {
             return Ok(());
         };
         let node = self.0.config.node;
-        let registry = &self.0.config.registry;
+        let cluster_store = &self.0.config.cluster_store;
         let used = used();
         let this = self.clone();
         let known = Arc::clone(&facts);
@@ -136,19 +136,20 @@ impl Images {
             let digest = image.digest;
             let uses = used.contains(&(app, digest));
             if (holds, uses) != (image.holders.contains(&node), image.users.contains(&node)) {
-                registry.propose(Command::SetImageRoles { app, digest, node, holds, uses }).await?;
+                cluster_store.propose(Command::SetImageRoles { app, digest, node, holds, uses }).await?;
             }
         }
         let images: Vec<&Image> = facts.images().map(|image| &**image).collect();
         let releases: Vec<&Release> =
             facts.apps().flat_map(|app| facts.releases_of(app.id)).map(|release| &**release).collect();
-        if registry.status().leader != Some(node) || unused(&images, &releases, &used, real_time()).is_empty()
+        if cluster_store.status().leader != Some(node)
+            || unused(&images, &releases, &used, real_time()).is_empty()
         {
             return Ok(());
         }
         let needed = self.needed(&facts);
         for Image { app, digest, used_ms, .. } in unused(&images, &releases, &needed, real_time()) {
-            registry
+            cluster_store
                 .propose(Command::RemoveImage { app: *app, digest: *digest, if_used_ms: Some(*used_ms) })
                 .await?;
             tracing::info!(%app, %digest, "an unused image is removed");
@@ -158,8 +159,8 @@ impl Images {
 
     /// The images of the Machines that gossip shows, of updates that wait for a node, and of the releases that are kept.
     pub fn needed(&self, facts: &Facts) -> BTreeSet<(AppId, Digest)> {
-        let snapshot = self.0.config.reader.load();
-        let machines = snapshot.nodes.values().flat_map(|node| node.machines.values());
+        let cluster_view = self.0.config.reader.load();
+        let machines = cluster_view.nodes.values().flat_map(|node| node.machines.values());
         let machines = machines.filter(|machine| !machine.record.state.is_final());
         let running = machines
             .filter_map(|machine| Some((machine.record.app, machine.config.as_ref()?.pinned_image()?)));
@@ -222,8 +223,8 @@ impl Images {
     }
 }
 
-fn names(folder: &Path) -> io::Result<Vec<String>> {
-    fs::read_dir(folder)?.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect()
+fn names(directory: &Path) -> io::Result<Vec<String>> {
+    fs::read_dir(directory)?.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect()
 }
 
 /// Removes a file if `is_due` accepts its age. The file may be gone already.

@@ -10,8 +10,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use skein_clock as clock;
-use skein_cluster::{BoxFuture, SnapshotReader};
-use skein_model::snapshot::{AppView, Snapshot};
+use skein_cluster::{BoxFuture, ClusterViewReader};
+use skein_model::cluster_view::{AppView, ClusterView};
 use skein_model::{MachineId, NodeNumber, RegionCode};
 use skein_progress as progress;
 use skein_routing::autostop::start::{Demand, RegionalPort, Starter};
@@ -105,7 +105,7 @@ pub async fn run(
     config: AutostopConfig,
     owner: LocalAutostop,
     others: Arc<dyn RemoteMachines>,
-    reader: SnapshotReader,
+    reader: ClusterViewReader,
     arrivals: DemandReceiver,
     cancel: CancellationToken,
 ) {
@@ -114,7 +114,7 @@ pub async fn run(
     let mut starter = Starter::default();
     let mut starting = JoinSet::new();
     let mut stopping = JoinSet::new();
-    let mut snapshots = decider.reader.watch();
+    let mut cluster_views = decider.reader.watch();
     let mut ticks = tokio::time::interval(config.interval);
     // After a pause of this process, missed ticks are skipped: they would act on an old view.
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -131,7 +131,7 @@ pub async fn run(
                             });
                         }
                     }
-                    Ok(()) = snapshots.changed(), if starter.has_attempts() => {
+                    Ok(()) = cluster_views.changed(), if starter.has_attempts() => {
                         starter.update(clock::now(), &decider.reader.load());
                     }
                     Some(ended) = starting.join_next() => match ended {
@@ -163,7 +163,7 @@ struct Decider {
     config: AutostopConfig,
     owner: LocalAutostop,
     others: Arc<dyn RemoteMachines>,
-    reader: SnapshotReader,
+    reader: ClusterViewReader,
 }
 
 impl Decider {
@@ -205,9 +205,9 @@ impl Decider {
 
     /// Looks at every app that this node decides for, and stops Machines that are idle.
     fn stop_idle(self: &Arc<Self>, stopping: &mut JoinSet<()>) {
-        let snapshot = self.reader.load();
-        for app in snapshot.apps.values() {
-            for stops in self.due_stops(app, &snapshot) {
+        let cluster_view = self.reader.load();
+        for app in cluster_view.apps.values() {
+            for stops in self.due_stops(app, &cluster_view) {
                 let decider = Arc::clone(self);
                 stopping.spawn(async move { decider.carry_out(stops).await });
             }
@@ -215,13 +215,13 @@ impl Decider {
     }
 
     /// The stops that are due in an app: one entry for each process group with idle Machines.
-    fn due_stops(&self, app: &AppView, snapshot: &Snapshot) -> Vec<stop::Stops> {
+    fn due_stops(&self, app: &AppView, cluster_view: &ClusterView) -> Vec<stop::Stops> {
         let AutostopConfig { node, region, batch, .. } = self.config;
         let has_local_machine = app.machines.values().any(|machine| machine.node == node);
-        if !has_local_machine || !decider::decides(node, app, region, snapshot) {
+        if !has_local_machine || !decider::decides(node, app, region, cluster_view) {
             return Vec::new();
         }
-        let groups = stop::running(app, region, snapshot, |machine| self.owner.in_flight(machine));
+        let groups = stop::running(app, region, cluster_view, |machine| self.owner.in_flight(machine));
         let stops = groups.values().map(|running| stop::select_stops(running, batch));
         stops.filter(|stops| stops.count > 0 && !stops.candidates.is_empty()).collect()
     }

@@ -14,7 +14,7 @@ mod node;
 mod request;
 
 pub use self::node::{
-    ApiSocketFolder, ApiSockets, AppSecrets, EgressAddresses, InitProgram, MachinesConfig, OWN_PROGRAM,
+    ApiSocketDirectory, ApiSockets, AppSecrets, EgressAddresses, InitProgram, MachinesConfig, OWN_PROGRAM,
     ProxyUrls, StartError, TrustedApps, VolumeApps,
 };
 pub use self::request::{Create, Update};

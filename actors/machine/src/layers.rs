@@ -10,7 +10,7 @@ use skein_model::MachineId;
 #[derive(Debug, Clone)]
 pub(crate) struct Layer {
     pub(crate) machine: MachineId,
-    pub(crate) folder: PathBuf,
+    pub(crate) directory: PathBuf,
     pub(crate) bytes: u64,
     pub(crate) limit_gb: Option<u32>,
 }
@@ -45,11 +45,11 @@ impl LayerJudge {
         let before = self.innocent.take();
         let innocent = |layer: &Layer| match &before {
             Some(before) if !disk.has_room(0) => {
-                before.get(&layer.folder).map_or(0, |bytes| layer.bytes.min(*bytes))
+                before.get(&layer.directory).map_or(0, |bytes| layer.bytes.min(*bytes))
             }
             Some(_) | None => layer.bytes,
         };
-        self.innocent = Some(layers.iter().map(|layer| (layer.folder.clone(), innocent(layer))).collect());
+        self.innocent = Some(layers.iter().map(|layer| (layer.directory.clone(), innocent(layer))).collect());
         let over_limit = |layer: &Layer| {
             let limit = layer.limit_gb.filter(|limit| layer.bytes > u64::from(*limit) << 30)?;
             Some((layer.machine, Excess::OverLimit(limit)))
@@ -76,7 +76,7 @@ mod tests {
     fn ended(judge: &mut LayerJudge, free_mb: u64, sizes_mb: [u64; 2]) -> Vec<(MachineId, Excess)> {
         let layers = [0, 1].map(|number| Layer {
             machine: MachineId::from_bits(number),
-            folder: number.to_string().into(),
+            directory: number.to_string().into(),
             bytes: sizes_mb[number as usize] << 20,
             limit_gb: (number == 0).then_some(8),
         });

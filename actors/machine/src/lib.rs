@@ -43,7 +43,7 @@ mod volumes;
 
 pub use config::telemetry::TelemetryReceiver;
 pub use config::{
-    ApiSocketFolder, ApiSockets, AppSecrets, Create, EgressAddresses, InitProgram, MachinesConfig,
+    ApiSocketDirectory, ApiSockets, AppSecrets, Create, EgressAddresses, InitProgram, MachinesConfig,
     OWN_PROGRAM, ProxyUrls, StartError, TrustedApps, Update, VolumeApps, files, limits, plan, privileged,
     validate,
 };
@@ -52,8 +52,8 @@ pub use init::machine_init_main;
 pub use life::signal_number;
 pub use log::{KEPT_BYTES, KEPT_LINES, LogLine};
 pub use machines::{
-    ExportedMachine, HeldVolume, LayerWatch, MAX_SNAPSHOTS, Machines, UnusedVolume, VolumeCopy,
-    VolumeSnapshot, WaitFor,
+    ExportedMachine, HeldVolume, LayerWatch, MAX_SNAPSHOTS, Machines, UnusedVolume, VolumeSnapshot,
+    VolumeCopy, WaitFor,
 };
 pub use processes::commands::{
     CommandInput, CommandSession, Exec, Executed, MAX_OUTPUT as MAX_EXEC_OUTPUT,
@@ -61,5 +61,5 @@ pub use processes::commands::{
 };
 pub use processes::listing::{ListenSocket, ProcessStat};
 pub use processes::{cgroups, isolation, unit_stop};
-pub use run::APP_FOLDER;
+pub use run::APP_DIRECTORY;
 pub use state::stored::KEPT_EVENTS;

@@ -324,12 +324,12 @@ skein_model::formats! {
 /// Opens the directory of a socket, and returns it with a short path to the socket. This process can use the
 /// path while the directory is open. The kernel permits at most 107 bytes for the path of a socket (`unix(7)`).
 pub(crate) fn short_socket_path(socket: &Path) -> io::Result<(File, PathBuf)> {
-    let (Some(folder), Some(name)) = (socket.parent(), socket.file_name()) else {
+    let (Some(directory), Some(name)) = (socket.parent(), socket.file_name()) else {
         return Err(io::ErrorKind::InvalidInput.into());
     };
-    let folder = File::open(folder)?;
-    let path = Path::new("/proc/self/fd").join(folder.as_raw_fd().to_string()).join(name);
-    Ok((folder, path))
+    let directory = File::open(directory)?;
+    let path = Path::new("/proc/self/fd").join(directory.as_raw_fd().to_string()).join(name);
+    Ok((directory, path))
 }
 
 pub fn frame<T: Encoded + Serialize>(message: &T) -> Vec<u8> {

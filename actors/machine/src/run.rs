@@ -12,7 +12,7 @@ use tokio::task::spawn_blocking;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use self::driver::{Driver, Prepared};
-pub use self::image::APP_FOLDER;
+pub use self::image::APP_DIRECTORY;
 pub(crate) use self::image::ImageSource;
 pub(crate) use self::process::Origin;
 use crate::checks::check::{self, Spec, Status};

@@ -4,8 +4,8 @@
 //! A Machine can change the content of its volume at any time, so only [`folder_tree`] goes below the directory
 //! of a volume or a snapshot.
 
+pub(crate) mod directories;
 pub(crate) mod files;
-pub(crate) mod folders;
 pub(crate) mod mounted;
 pub(crate) mod records;
 

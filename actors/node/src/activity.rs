@@ -10,16 +10,16 @@ use skein_api_types::activity::{
 };
 use skein_api_types::events::EventRow;
 use skein_clock as clock;
-use skein_cluster::SnapshotReader;
+use skein_cluster::ClusterViewReader;
 use skein_cluster::backhaul::{Backhaul, PeerReport, Peers};
 use skein_edge::Edge;
 use skein_model::NodeNumber;
+use skein_model::cluster_view::ClusterView;
 use skein_model::region::Regions;
-use skein_model::snapshot::Snapshot;
 use skein_model::wire::Query;
 use skein_progress as progress;
 use skein_routing::explain::Cursor;
-use skein_storage::registry::RaftRegistry;
+use skein_storage::cluster_store::RaftStore;
 use tokio::sync::{Notify, watch};
 use tokio::task::{self, JoinSet};
 use tokio::time::MissedTickBehavior;
@@ -47,10 +47,10 @@ pub(crate) struct ActivitySources {
     pub(crate) number: NodeNumber,
     pub(crate) edge: Edge,
     pub(crate) edges: EdgeState,
-    pub(crate) reader: SnapshotReader,
+    pub(crate) reader: ClusterViewReader,
     pub(crate) backhaul: Backhaul,
     pub(crate) peers: Arc<Peers>,
-    pub(crate) registry: RaftRegistry,
+    pub(crate) cluster_store: RaftStore,
     pub(crate) regions: Arc<Regions>,
     pub(crate) events: Events,
 }
@@ -153,9 +153,9 @@ pub(super) async fn run(feed: ActivityFeed, node: ActivitySources, cancel: Cance
 
 /// The live peers of a node.
 fn peers(node: &ActivitySources) -> Vec<PeerState> {
-    let snapshot = node.reader.load();
+    let cluster_view = node.reader.load();
     let peer = |peer: PeerReport| {
-        let other = snapshot.nodes.get(&peer.node).filter(|other| other.alive)?;
+        let other = cluster_view.nodes.get(&peer.node).filter(|other| other.alive)?;
         let traffic = node.backhaul.traffic(peer.node).unwrap_or_default();
         Some(PeerState {
             node: peer.node,
@@ -226,7 +226,7 @@ impl Queries {
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Source {
     edges: Arc<skein_model::edges::Edges>,
-    snapshot: u64,
+    cluster_view: u64,
     leader: Option<NodeNumber>,
     silent: BTreeSet<NodeNumber>,
 }
@@ -253,9 +253,9 @@ impl Collection {
         while self.feed.0.activity.receiver_count() > 0 {
             tokio::select! {
                             _ = interval.tick() => {
-                                let snapshot = self.node.reader.load();
-                                self.ask_nodes(&snapshot);
-                                self.publish(&snapshot);
+                                let cluster_view = self.node.reader.load();
+                                self.ask_nodes(&cluster_view);
+                                self.publish(&cluster_view);
             progress::succeeded();
                             }
                             Some((node, report)) = self.queries.next() => self.add(node, report),
@@ -264,11 +264,11 @@ impl Collection {
     }
 
     /// Asks one group of nodes. Each round asks the next group.
-    fn ask_nodes(&mut self, snapshot: &Snapshot) {
+    fn ask_nodes(&mut self, cluster_view: &ClusterView) {
         let own = self.node.number;
         self.add_report(own, self.feed.report(&self.node, own));
-        let others = snapshot.nodes.iter().filter(|(number, node)| node.alive && **number != own);
-        let groups = snapshot.nodes.len().div_ceil(NODES_PER_ROUND).max(1);
+        let others = cluster_view.nodes.iter().filter(|(number, node)| node.alive && **number != own);
+        let groups = cluster_view.nodes.len().div_ceil(NODES_PER_ROUND).max(1);
         for (number, _) in others.skip(self.round % groups).step_by(groups) {
             let backhaul = self.node.backhaul.clone();
             let number = *number;
@@ -295,17 +295,18 @@ impl Collection {
     }
 
     /// Makes the current state known to all clients.
-    fn publish(&mut self, snapshot: &Snapshot) {
+    fn publish(&mut self, cluster_view: &ClusterView) {
         let node = &self.node;
         let silent =
-            snapshot.nodes.keys().filter(|number| self.traffic.is_silent(**number)).copied().collect();
-        let leader = node.registry.status().leader;
-        let source = Source { snapshot: snapshot.version, leader, silent, edges: node.edges.current() };
-        self.traffic.retain(|number| snapshot.nodes.get(&number).is_some_and(|node| node.alive));
-        let region = |number| Some(snapshot.nodes.get(&number)?.record.region);
+            cluster_view.nodes.keys().filter(|number| self.traffic.is_silent(**number)).copied().collect();
+        let leader = node.cluster_store.status().leader;
+        let source =
+            Source { cluster_view: cluster_view.version, leader, silent, edges: node.edges.current() };
+        self.traffic.retain(|number| cluster_view.nodes.get(&number).is_some_and(|node| node.alive));
+        let region = |number| Some(cluster_view.nodes.get(&number)?.record.region);
         let mut tables = self.tables.clone();
         if self.source.as_ref() != Some(&source) {
-            tables = Tables::new(snapshot, &node.regions, (leader, &source.edges), |number| {
+            tables = Tables::new(cluster_view, &node.regions, (leader, &source.edges), |number| {
                 source.silent.contains(&number)
             });
             self.source = Some(source);

@@ -21,7 +21,7 @@ use skein_descriptors::{DescriptorShortage, DescriptorUse};
 use skein_http::ServerOptions;
 use skein_model::HostName;
 use skein_model::facts::Entrance;
-use skein_storage::registry::RaftRegistry;
+use skein_storage::cluster_store::RaftStore;
 use skein_supervise::TaskGroup;
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsAcceptor;
@@ -37,7 +37,7 @@ const MAX_PER_CLIENT: usize = 256;
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 struct Certificates {
-    registry: RaftRegistry,
+    cluster_store: RaftStore,
     data_key: DataKey,
     public_name: Option<HostName>,
     public: ClusterCertificates,
@@ -54,7 +54,7 @@ impl std::fmt::Debug for Certificates {
 
 impl Certificates {
     fn choose(&self, asked: Option<&str>) -> anyhow::Result<Arc<CertifiedKey>> {
-        let facts = self.registry.state();
+        let facts = self.cluster_store.state();
         if let Some(name) = self.public_name.as_ref().map(HostName::as_str).filter(|name| asked == Some(name))
             && let Some(hostname) = facts.hostname_for(name)
             && let Some(public) = self.public.of(&facts, hostname.app, name, false)?
@@ -130,7 +130,7 @@ pub(crate) fn serve(
     let names =
         addresses.map(|ip| ip.to_string()).chain(["localhost", "127.0.0.1", "::1"].map(str::to_owned));
     let certificates = Certificates {
-        registry: node.registry.clone(),
+        cluster_store: node.cluster_store.clone(),
         public: ClusterCertificates::new(data_key.clone()),
         names: names.chain(public_name.as_ref().map(HostName::to_string)).collect(),
         own: Mutex::default(),

@@ -9,7 +9,7 @@ use skein_cluster::identity::DataKey;
 use skein_model::NodeNumber;
 use skein_model::facts::{Command, Refusal};
 use skein_progress as progress;
-use skein_storage::registry::{ProposeError, RaftRegistry, Registry as _};
+use skein_storage::cluster_store::{ClusterStore as _, ProposeError, RaftStore};
 use tokio_util::sync::CancellationToken;
 
 /// The pause before the leader retries, and before a node checks again whether it is the leader.
@@ -36,13 +36,13 @@ pub(super) fn create_private_command(data_key: &DataKey) -> Result<Command, Root
 
 /// Creates the CAs that the cluster lacks because an older version founded it. Runs until cancelled.
 pub(super) async fn run(
-    registry: RaftRegistry,
+    cluster_store: RaftStore,
     own: NodeNumber,
     (saved, data_key): (Option<PathBuf>, DataKey),
     cancel: CancellationToken,
 ) {
     let creation = async {
-        let mut states = registry.watch();
+        let mut states = cluster_store.watch();
         loop {
             let (_, state) = states.borrow_and_update().clone();
             let is_missing = state.app_authority().is_none() || state.private_authority().is_none();
@@ -51,17 +51,17 @@ pub(super) async fn run(
                 return progress::succeeded();
             }
             if let Some(settings) = state.settings()
-                && registry.status().leader == Some(own)
+                && cluster_store.status().leader == Some(own)
             {
                 if state.app_authority().is_none() {
                     create_authority(
-                        &registry,
+                        &cluster_store,
                         app_authority_command(&settings.base_domain, saved.as_deref(), &data_key),
                     )
                     .await;
                 }
                 if state.private_authority().is_none() && state.level() >= PRIVATE_AUTHORITY_LEVEL {
-                    create_authority(&registry, create_private_command(&data_key)).await;
+                    create_authority(&cluster_store, create_private_command(&data_key)).await;
                 }
             }
             // The leader is not part of the cluster store's state, so `changed` does not report a new leader. The timeout
@@ -79,12 +79,12 @@ pub(super) async fn run(
     cancel.cancelled().await;
 }
 
-async fn create_authority(registry: &RaftRegistry, command: Result<Command, RootError>) {
+async fn create_authority(cluster_store: &RaftStore, command: Result<Command, RootError>) {
     let command = match command.inspect_err(|error| progress::failed(error)) {
         Ok(command) => command,
         Err(error) => return tracing::error!(%error, "a CA for apps could not be created"),
     };
-    match progress::attempt("store a CA", registry.propose(command)).await {
+    match progress::attempt("store a CA", cluster_store.propose(command)).await {
         Ok(_) => tracing::info!("a CA for apps was created"),
         Err(ProposeError::Refused(Refusal::AlreadyInitialized)) => {}
         Err(error) => tracing::warn!(%error, "a CA for apps was not created; trying again"),

@@ -134,7 +134,7 @@ impl RemoteMachines for Autostop {
 /// Runs autostop on this node until cancelled.
 pub(super) async fn run(
     (config, autostop, demand_receiver): (AutostopConfig, Autostop, skein_machine::autostop::DemandReceiver),
-    reader: skein_cluster::SnapshotReader,
+    reader: skein_cluster::ClusterViewReader,
     cancel: tokio_util::sync::CancellationToken,
 ) {
     let owner = autostop.owner();

@@ -11,8 +11,8 @@ use skein_cluster::join::{self, JoinArgs};
 use skein_entropy::Entropy;
 use skein_model::OrgId;
 use skein_model::facts::{Command, NEWEST_LEVEL, Settings};
+use skein_storage::cluster_store::RaftStore;
 use skein_storage::database;
-use skein_storage::registry::RaftRegistry;
 
 use super::config::NodeConfig;
 use super::{authority, files};
@@ -37,7 +37,7 @@ pub(super) struct FoundIdentity {
 /// A marker file that exists from before the node's identity is stored until all its stores are created.
 const MARKER_FILE: &str = "unfinished";
 /// The cluster store's store, which can't be recreated.
-pub(super) const REGISTRY: &str = "registry.redb";
+pub(super) const CLUSTER_STORE: &str = "registry.redb";
 /// The store of the node's Machines, which can't be recreated.
 pub(super) const MACHINES: &str = "machines.redb";
 
@@ -63,7 +63,7 @@ pub(super) async fn obtain_identity(
         return Ok(FoundIdentity { identity, fresh: unfinished.exists() });
     }
     if let Some(store) =
-        [REGISTRY, MACHINES].into_iter().find(|store| database::exists(&data_dir.join(store)))
+        [CLUSTER_STORE, MACHINES].into_iter().find(|store| database::exists(&data_dir.join(store)))
     {
         anyhow::bail!(
             "{dir} has a node's {store}, but the node's identity is gone; put the files `identity` and `node.key` back, or \
@@ -93,13 +93,13 @@ pub(super) async fn obtain_identity(
 
 /// Writes the first entries of the cluster store, or resumes that after a crash. Each step is carried out once.
 pub(super) async fn write_first_entries(
-    registry: &RaftRegistry,
+    cluster_store: &RaftStore,
     identity: &Identity,
     config: &NodeConfig,
     backhaul: SocketAddr,
 ) -> anyhow::Result<()> {
     let mut commands = Vec::new();
-    if registry.state().settings().is_none() {
+    if cluster_store.state().settings().is_none() {
         let base_domain = config.new_base_domain()?;
         let mut rng = Entropy::default();
         let now_ms = clock::unix_ms();
@@ -126,7 +126,7 @@ pub(super) async fn write_first_entries(
         commands.push(Command::RaiseLevel { level: NEWEST_LEVEL });
         commands.push(authority::create_private_command(identity.data_key())?);
     }
-    if registry.state().node(identity.number()).is_none() {
+    if cluster_store.state().node(identity.number()).is_none() {
         commands.push(Command::SetPools { pools: config.addresses.pools() });
         commands.push(Command::AddFirstNode {
             name: identity.name().clone(),
@@ -135,5 +135,5 @@ pub(super) async fn write_first_entries(
             backhaul,
         });
     }
-    Ok(registry.bootstrap(commands).await?)
+    Ok(cluster_store.bootstrap(commands).await?)
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use skein_cluster::barrier::BarrierPeers;
 use skein_model::{NodeLabel, NodeNumber};
-use skein_storage::registry::{ProposeError, RaftRegistry, Registry as _};
+use skein_storage::cluster_store::{ClusterStore as _, ProposeError, RaftStore};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout_at};
 
@@ -20,7 +20,7 @@ pub(super) enum CatchUpError {
     NoLeader,
     /// This node cannot reach a quorum, so the leader that it knows may have been replaced.
     #[error(transparent)]
-    NoMajority(ProposeError),
+    NoQuorum(ProposeError),
     #[error("the cluster store's leader, {leader}, did not report its latest entry: {reason}")]
     NoAnswer {
         leader: NodeLabel,
@@ -36,7 +36,7 @@ pub(super) enum CatchUpError {
 #[derive(Clone)]
 pub(super) struct CatchUp {
     own: NodeNumber,
-    registry: RaftRegistry,
+    cluster_store: RaftStore,
     peers: Arc<dyn BarrierPeers>,
     last: Arc<Mutex<Option<LeaderRequest>>>,
 }
@@ -49,8 +49,8 @@ struct LeaderRequest {
 
 impl CatchUp {
     /// `own` is this node; `peers` asks the leader.
-    pub(super) fn new(own: NodeNumber, registry: RaftRegistry, peers: Arc<dyn BarrierPeers>) -> Self {
-        Self { own, registry, peers, last: Arc::default() }
+    pub(super) fn new(own: NodeNumber, cluster_store: RaftStore, peers: Arc<dyn BarrierPeers>) -> Self {
+        Self { own, cluster_store, peers, last: Arc::default() }
     }
 
     /// Returns once this node has applied every entry that the leader had applied when this was called. At most one
@@ -71,22 +71,22 @@ impl CatchUp {
     }
 
     async fn query_leader(&self, deadline: Instant) -> Result<(), CatchUpError> {
-        let status = self.registry.status();
+        let status = self.cluster_store.status();
         let reached = status.reached;
         let voters = status.voters.len();
         let leader = status.leader.ok_or(CatchUpError::NoLeader)?;
         if reached * 2 <= voters {
-            return Err(CatchUpError::NoMajority(ProposeError::NoMajority { reached, voters }));
+            return Err(CatchUpError::NoQuorum(ProposeError::NoQuorum { reached, voters }));
         }
         if leader == self.own {
             return Ok(());
         }
         let no_answer =
-            |reason| CatchUpError::NoAnswer { leader: self.registry.state().node_label(leader), reason };
+            |reason| CatchUpError::NoAnswer { leader: self.cluster_store.state().node_label(leader), reason };
         let version = timeout_at(deadline, self.peers.version(leader, deadline)).await;
         let leader_versions =
             version.map_err(|_| no_answer("no answer in time".to_owned()))?.map_err(no_answer)?;
-        let mut facts = self.registry.watch();
+        let mut facts = self.cluster_store.watch();
         let applied = facts.wait_for(|(applied, _)| *applied >= leader_versions.applied);
         match timeout_at(deadline, applied).await {
             Ok(Ok(_)) => Ok(()),

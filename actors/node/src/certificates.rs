@@ -59,13 +59,13 @@ pub(super) async fn run(
     data_key: DataKey,
     cancel: CancellationToken,
 ) {
-    let Convergence { number, registry, .. } = convergence.clone();
+    let Convergence { number, cluster_store, .. } = convergence.clone();
     let barrier = move || -> BoxFuture<'static, Result<(), String>> {
         let convergence = convergence.clone();
         Box::pin(
             async move { convergence.barrier(BARRIER_TIMEOUT).await.map_err(|error| format!("{error:#}")) },
         )
     };
-    let orderer = Orderer::new(config, number, registry, resolver, data_key, Arc::new(barrier));
+    let orderer = Orderer::new(config, number, cluster_store, resolver, data_key, Arc::new(barrier));
     Arc::new(orderer).run(cancel).await;
 }

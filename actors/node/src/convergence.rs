@@ -5,12 +5,12 @@ use std::time::Duration;
 use anyhow::Context as _;
 use skein_cluster::backhaul::Backhaul;
 use skein_cluster::gossip::Gossip;
-use skein_cluster::{SnapshotReader, barrier};
+use skein_cluster::{ClusterViewReader, barrier};
 use skein_machine::Machines;
 use skein_model::NodeNumber;
 use skein_model::key::NodeRecord;
 use skein_model::wire::NodeVersions;
-use skein_storage::registry::RaftRegistry;
+use skein_storage::cluster_store::RaftStore;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -22,9 +22,9 @@ pub struct Convergence {
     pub(crate) machines: Machines,
     pub(crate) gossip: Gossip,
     pub(crate) record: watch::Sender<NodeRecord>,
-    pub(crate) registry: RaftRegistry,
+    pub(crate) cluster_store: RaftStore,
     pub(crate) backhaul: Backhaul,
-    pub(crate) reader: SnapshotReader,
+    pub(crate) reader: ClusterViewReader,
 }
 
 impl Convergence {
@@ -37,7 +37,7 @@ impl Convergence {
         crate::propagate::gossip_machines(&self.machines, &self.gossip);
         crate::propagate::gossip_record(&self.record.subscribe(), &self.gossip);
         let (generation, version) = self.gossip.own_version().await.context("gossip has ended")?;
-        Ok(NodeVersions { node: self.number, generation, version, applied: self.registry.applied() })
+        Ok(NodeVersions { node: self.number, generation, version, applied: self.cluster_store.applied() })
     }
 
     /// Returns once every live node has seen everything that this node and each of them knew at the time of the call.

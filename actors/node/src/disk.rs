@@ -6,15 +6,15 @@ use std::time::Duration;
 
 use folder_tree::Disk;
 use skein_clock as clock;
-use skein_cluster::SnapshotReader;
+use skein_cluster::ClusterViewReader;
 use skein_cluster::gossip::Gossip;
 use skein_machine::{LayerWatch, Machines};
 use skein_model::disk::{DiskReport, VolumeSizes};
 use skein_model::facts::{DISKS_LEVEL, Facts};
 use skein_model::{AppId, NodeNumber};
 use skein_progress as progress;
+use skein_storage::cluster_store::RaftStore;
 use skein_storage::database::MIN_FREE_SPACE;
-use skein_storage::registry::RaftRegistry;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
@@ -52,41 +52,42 @@ impl FreeSpace {
 pub(crate) struct DiskWatch {
     pub(crate) data_dir: PathBuf,
     pub(crate) machines: Machines,
-    pub(crate) registry: RaftRegistry,
+    pub(crate) cluster_store: RaftStore,
     pub(crate) gossip: Gossip,
     pub(crate) own: NodeNumber,
-    pub(crate) reader: SnapshotReader,
+    pub(crate) reader: ClusterViewReader,
 }
 
 impl DiskWatch {
     pub(crate) async fn run(self, cancel: CancellationToken) {
         let (room, changes) = watch::channel(FreeSpace::Enough);
         let watching = async {
-            tokio::join!(self.watch_layers(room), self.watch_volumes(), self.spare_the_registry(changes))
+            tokio::join!(self.watch_layers(room), self.watch_volumes(), self.spare_the_cluster_store(changes))
         };
         cancel.run_until_cancelled(watching).await;
     }
 
     /// Keeps a full disk from stopping the changes of other nodes.
-    async fn spare_the_registry(&self, mut changes: watch::Receiver<FreeSpace>) {
+    async fn spare_the_cluster_store(&self, mut changes: watch::Receiver<FreeSpace>) {
         while changes.changed().await.is_ok() {
             let room = *changes.borrow_and_update();
             if room == FreeSpace::Little && self.should_step_aside() {
                 tracing::warn!(
                     "the disk is nearly full, so the other node takes over the cluster store's only vote"
                 );
-                progress::record(&self.registry.step_aside().await);
+                progress::record(&self.cluster_store.step_aside().await);
             } else if room == FreeSpace::None && self.reader.load().nodes.len() > 1 {
                 // The cluster store notices a full disk, and elects another leader, at its next write. That should not be a user's.
-                progress::record(&self.registry.catch_up().await);
+                progress::record(&self.cluster_store.catch_up().await);
             }
         }
     }
 
     fn should_step_aside(&self) -> bool {
-        let status = self.registry.status();
-        let snapshot = self.reader.load();
-        let mut others = snapshot.nodes.values().filter(|node| node.record.number != self.own && node.alive);
+        let status = self.cluster_store.status();
+        let cluster_view = self.reader.load();
+        let mut others =
+            cluster_view.nodes.values().filter(|node| node.record.number != self.own && node.alive);
         status.voters.len() == 1
             && status.leader == Some(self.own)
             && others.any(|node| node.disk.is_some_and(|disk| disk.used_percent < SAFE_PERCENT))
@@ -114,7 +115,7 @@ impl DiskWatch {
         let report = DiskReport::new(disk.size, disk.free);
         // On some file systems the size changes all the time.
         if reported.is_none_or(|last| last.used_percent != report.used_percent) {
-            if self.registry.state().level() >= DISKS_LEVEL {
+            if self.cluster_store.state().level() >= DISKS_LEVEL {
                 self.gossip.set_disk(report).map_err(io::Error::other)?;
                 *reported = Some(report);
             }

@@ -4,13 +4,13 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use anyhow::Context as _;
-use skein_cluster::SnapshotReader;
+use skein_cluster::ClusterViewReader;
 use skein_cluster::backhaul::Peers;
 use skein_dns::{Dns, DnsClient, DnsConfig, DnsServer, Sockets, Upstream};
 use skein_model::facts::Facts;
 use skein_model::sampling::Sampling;
 use skein_model::{NetworkId, RegionCode};
-use skein_storage::registry::{RaftRegistry, Registry as _};
+use skein_storage::cluster_store::{ClusterStore as _, RaftStore};
 use socket_keeper::KeptSockets;
 
 use super::config::DnsSettings;
@@ -43,7 +43,7 @@ impl BoundSockets {
     }
 
     /// Passes the sockets to the DNS actor. Queries wait in the kernel until then.
-    pub(super) async fn serve(self, server: DnsServer, registry: RaftRegistry) {
+    pub(super) async fn serve(self, server: DnsServer, cluster_store: RaftStore) {
         let Self { private, public } = self;
         if let Some(public) = public {
             tracing::info!(
@@ -53,7 +53,7 @@ impl BoundSockets {
             server.serve(public, DnsClient::PUBLIC);
         }
         // Answers depend on the client's network, so this port waits until the default network is known.
-        if let Some(network) = default_network(registry).await {
+        if let Some(network) = default_network(cluster_store).await {
             server.serve(private, DnsClient::Network(network));
         }
     }
@@ -69,7 +69,7 @@ pub(super) fn server(
     settings: &DnsSettings,
     region: RegionCode,
     sampling: Option<Sampling>,
-    reader: SnapshotReader,
+    reader: ClusterViewReader,
     peers: Arc<Peers>,
 ) -> anyhow::Result<Dns> {
     let upstream = match &settings.upstreams {
@@ -96,8 +96,8 @@ pub(super) fn server(
 }
 
 /// The default network of the organization `personal`, once the cluster store has it.
-async fn default_network(registry: RaftRegistry) -> Option<NetworkId> {
-    let mut states = registry.watch();
+async fn default_network(cluster_store: RaftStore) -> Option<NetworkId> {
+    let mut states = cluster_store.watch();
     let found = states.wait_for(|(_, state)| find_default_network(state).is_some()).await.ok()?.clone();
     find_default_network(&found.1)
 }

@@ -15,7 +15,7 @@ use skein_model::edge_tracker::EdgeTracker;
 use skein_model::edges::{EdgeReport, Route, Unready};
 use skein_model::facts::OPERATIONS_LEVEL;
 use skein_progress as progress;
-use skein_storage::registry::{RaftRegistry, Registry as _};
+use skein_storage::cluster_store::{ClusterStore as _, RaftStore};
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -60,7 +60,7 @@ pub(crate) struct EdgeParts {
     pub(crate) number: NodeNumber,
     pub(crate) config: Arc<NodeConfig>,
     pub(crate) readiness: Readiness,
-    pub(crate) registry: RaftRegistry,
+    pub(crate) cluster_store: RaftStore,
     pub(crate) gossip: Gossip,
     pub(crate) edges: EdgeState,
     pub(crate) dns: Dns,
@@ -93,14 +93,14 @@ async fn judge(
     let mut tracker = EdgeTracker::default();
     let mut members = node.gossip.members();
     let mut last_availability = None;
-    let mut states = node.registry.watch();
+    let mut states = node.cluster_store.watch();
     let mut leaving = node.edges.leaving.subscribe();
     let mut route = route.subscribe();
     loop {
         states.mark_unchanged();
         let unready = node.readiness.unready().or(overloaded.borrow().then_some(Unready::Overloaded));
         let report = EdgeReport { unready, route: *route.borrow_and_update() };
-        let facts = node.registry.state();
+        let facts = node.cluster_store.state();
         if facts.level() >= OPERATIONS_LEVEL
             && let Err(error) = node.gossip.set_edge(report)
         {
@@ -178,7 +178,7 @@ async fn announce(
                 edges.borrow_and_update().should_announce(node.number, began.elapsed() < NEW_TIME);
             let own = progress::step(
                 "set the anycast route",
-                announcer.set(is_wanted, settings, &node.registry.state()),
+                announcer.set(is_wanted, settings, &node.cluster_store.state()),
             )
             .await;
             let now = bird.borrow().filter(|_| own.problem().is_none()).unwrap_or(own);

@@ -26,7 +26,7 @@ use skein_model::isolation::Isolation;
 use skein_model::wire::{EgressOffer, OutboundDatagrams};
 use skein_model::{AppId, MachineId, NodeNumber, Random as _};
 use skein_splice::Stream;
-use skein_storage::registry::{RaftRegistry, Registry as _};
+use skein_storage::cluster_store::{ClusterStore as _, RaftStore};
 use skein_wireguard::UdpFlow;
 
 use super::outside_address;
@@ -41,7 +41,7 @@ const ELSEWHERE: Ipv6Addr = Ipv6Addr::new(0x3fff, 0, 0, 0, 0, 0, 0, 1);
 #[derive(Clone)]
 pub struct Egress {
     pub(super) own: NodeNumber,
-    pub(super) registry: RaftRegistry,
+    pub(super) cluster_store: RaftStore,
     pub(super) backhaul: Backhaul,
     /// The addresses of this server that apps can get: `egress_addresses` in the configuration.
     pub(super) pool: Arc<[AddressPair]>,
@@ -141,7 +141,7 @@ impl Egress {
     /// If the node of the pair can't be reached. Any node of a testbed could bind the address, but on servers the
     /// connection would fail.
     pub(super) async fn check_stand_in(&self, machine: MachineId) -> io::Result<Option<IpAddr>> {
-        let facts = self.registry.state();
+        let facts = self.cluster_store.state();
         let Some(pair) = facts.egress_of_machine(machine).filter(|pair| pair.addresses.is_simulated()) else {
             return Ok(None);
         };
@@ -151,7 +151,7 @@ impl Egress {
 
     fn pair_of(&self, machine: Option<MachineId>) -> Option<(MachineId, Arc<EgressPair>)> {
         let machine = machine?;
-        self.registry.state().egress_of_machine(machine).map(|pair| (machine, Arc::clone(pair)))
+        self.cluster_store.state().egress_of_machine(machine).map(|pair| (machine, Arc::clone(pair)))
     }
 
     async fn connect_here(&self, pair: Option<AddressPair>, to: SocketAddr) -> io::Result<OutsideConnection> {
@@ -192,7 +192,7 @@ impl Egress {
 
     /// Whether an app has the address, or can get it from this node.
     fn is_reserved(&self, ip: IpAddr) -> bool {
-        let facts = self.registry.state();
+        let facts = self.cluster_store.state();
         let allocated = facts.egress().map(|pair| &pair.addresses);
         self.pool.iter().chain(allocated).any(|pair| pair.source_for(ip) == ip)
     }
@@ -202,7 +202,7 @@ impl EgressAddresses for Egress {
     fn assign(&self, machine: MachineId, app: AppId) -> BoxFuture<'static, Result<(), String>> {
         let this = self.clone();
         Box::pin(async move {
-            let facts = this.registry.state();
+            let facts = this.cluster_store.state();
             let region = facts.node(this.own).map(|node| node.region);
             if !region.is_some_and(|region| facts.has_shared_egress(app, region)) {
                 return Ok(());
@@ -215,8 +215,8 @@ impl EgressAddresses for Egress {
             let machines = [machine].into();
             let random = Entropy::default().next_u64() as u32;
             let command = Command::AssignEgress { app, node: this.own, machines, random };
-            let (_, index) = this.registry.propose(command).await.map_err(|error| error.to_string())?;
-            let mut applied = this.registry.watch();
+            let (_, index) = this.cluster_store.propose(command).await.map_err(|error| error.to_string())?;
+            let mut applied = this.cluster_store.watch();
             let caught_up = applied.wait_for(|(applied, _)| *applied >= index);
             match tokio::time::timeout(CATCH_UP_TIMEOUT, caught_up).await {
                 Ok(Ok(_)) => Ok(()),
@@ -228,7 +228,7 @@ impl EgressAddresses for Egress {
     }
 
     fn public_ip(&self, machine: MachineId) -> Option<Ipv6Addr> {
-        let pair = self.registry.state().egress_of_machine(machine).map(|pair| pair.addresses.v6);
+        let pair = self.cluster_store.state().egress_of_machine(machine).map(|pair| pair.addresses.v6);
         pair.or_else(|| match node_address::source_for(ELSEWHERE.into(), |ip| self.is_reserved(ip)) {
             Ok(IpAddr::V6(source)) if !source.is_loopback() => Some(source),
             Ok(_) | Err(_) => None,

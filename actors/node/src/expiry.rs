@@ -12,7 +12,7 @@ use skein_cluster::identity::{Identity, expires_at_ms};
 use skein_model::facts::{Facts, Source};
 use skein_model::{HostName, NodeNumber};
 use skein_progress as progress;
-use skein_storage::registry::RaftRegistry;
+use skein_storage::cluster_store::RaftStore;
 use tokio_util::sync::CancellationToken;
 
 /// The interval between checks of the certificates of host names.
@@ -84,11 +84,11 @@ fn warn_about_node_certificates(identity: &Identity, now_ms: u64) {
 }
 
 /// Checks the certificates until cancelled.
-pub(super) async fn run(registry: RaftRegistry, identity: Arc<Identity>, cancel: CancellationToken) {
+pub(super) async fn run(cluster_store: RaftStore, identity: Arc<Identity>, cancel: CancellationToken) {
     tokio::select! {
         () = cancel.cancelled() => {}
         never = check_node_certificates(&identity) => match never {},
-        never = check_host_certificates(&registry, identity.number()) => match never {},
+        never = check_host_certificates(&cluster_store, identity.number()) => match never {},
     }
 }
 
@@ -106,16 +106,17 @@ async fn check_node_certificates(identity: &Identity) -> Infallible {
     }
 }
 
-async fn check_host_certificates(registry: &RaftRegistry, own: NodeNumber) -> Infallible {
+async fn check_host_certificates(cluster_store: &RaftStore, own: NodeNumber) -> Infallible {
     let mut warned = LastWarnings::default();
     let mut ticks = tokio::time::interval(CHECK_INTERVAL);
     loop {
         ticks.tick().await;
         let now_ms = clock::unix_ms();
-        if registry.status().leader != Some(own) {
+        if cluster_store.status().leader != Some(own) {
             continue;
         }
-        for ExpiringCertificate { app, host, source, expires_at_ms } in warned.due(&registry.state(), now_ms)
+        for ExpiringCertificate { app, host, source, expires_at_ms } in
+            warned.due(&cluster_store.state(), now_ms)
         {
             let ends_in_days = expires_at_ms.saturating_sub(now_ms) / DAY_MS;
             let remedy = source.remedy(host.as_str(), app);

@@ -10,7 +10,7 @@ use skein_cluster::publish::PublishStatus;
 use skein_dns::DnsServer;
 use skein_machine::Machines;
 use skein_model::node_faults::NodeFaults;
-use skein_storage::registry::RaftRegistry;
+use skein_storage::cluster_store::RaftStore;
 use skein_storage::store::Store;
 
 use super::stall::Stall;
@@ -19,7 +19,7 @@ use super::stall::Stall;
 pub struct InjectedFaults {
     /// The database of the node's Machines.
     pub(super) store: Store,
-    pub(super) registry: RaftRegistry,
+    pub(super) cluster_store: RaftStore,
     pub(super) gossip: Gossip,
     pub(super) dns: DnsServer,
     pub(super) machines: Machines,
@@ -45,7 +45,7 @@ impl InjectedFaults {
         }
         clock::set_ahead_ms(faults.clock_ahead_ms);
         self.store.set_disk_faults(faults.disk);
-        self.registry.set_disk_faults(faults.disk);
+        self.cluster_store.set_disk_faults(faults.disk);
         self.dns.set_upstream_faults(faults.dns);
         self.machines.set_faults(faults.machines.clone());
         self.certificates.set_expired(faults.expired_certificates.clone());

@@ -7,7 +7,7 @@ use skein_model::facts::{Command, Facts, NEWEST_LEVEL};
 use skein_model::wire::Query;
 use skein_model::{NodeNumber, codec};
 use skein_progress as progress;
-use skein_storage::registry::{RaftRegistry, Registry as _};
+use skein_storage::cluster_store::{ClusterStore as _, RaftStore};
 use tokio_util::sync::CancellationToken;
 
 /// The pause before nodes are asked again, and before a node checks again whether it is the leader.
@@ -16,13 +16,13 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Raises the level whenever this node is the leader, until cancelled.
 pub(super) async fn run(
-    registry: RaftRegistry,
+    cluster_store: RaftStore,
     own: NodeNumber,
     backhaul: Backhaul,
     cancel: CancellationToken,
 ) {
     let raising = async {
-        let mut states = registry.watch();
+        let mut states = cluster_store.watch();
         loop {
             let state = states.borrow_and_update().1.clone();
             progress::pending(
@@ -31,12 +31,12 @@ pub(super) async fn run(
             if state.level() >= NEWEST_LEVEL {
                 return progress::succeeded();
             }
-            if registry.status().leader == Some(own) {
+            if cluster_store.status().leader == Some(own) {
                 let level = common_level(&state, own, &backhaul).await;
                 if level > state.level() {
                     match progress::attempt(
                         "raise the level",
-                        registry.propose(Command::RaiseLevel { level }),
+                        cluster_store.propose(Command::RaiseLevel { level }),
                     )
                     .await
                     {

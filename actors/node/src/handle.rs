@@ -9,7 +9,7 @@ use skein_cluster::gossip::Gossip;
 use skein_cluster::identity::Identity;
 use skein_cluster::metrics::Durations;
 use skein_cluster::publish::PublishStatus;
-use skein_cluster::{SnapshotReader, barrier};
+use skein_cluster::{ClusterViewReader, barrier};
 use skein_dns::Dns;
 use skein_edge::Edge;
 use skein_events::EventKind;
@@ -22,7 +22,7 @@ use skein_model::region::Regions;
 use skein_model::wire::NodeVersions;
 use skein_model::{NodeName, NodeNumber, RegionCode};
 use skein_routing::explain::{RequestRecord, RequestRef};
-use skein_storage::registry::{RaftRegistry, Registry as _};
+use skein_storage::cluster_store::{ClusterStore as _, RaftStore};
 use skein_wireguard::PacketRouter;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -52,9 +52,9 @@ pub struct NodeHandle {
     /// The node's identity. Join tokens contain the hash of its CA.
     pub identity: Arc<Identity>,
     /// Cluster views as this node sees it.
-    pub reader: SnapshotReader,
+    pub reader: ClusterViewReader,
     /// The replicated cluster store of organizations, apps and nodes.
-    pub registry: RaftRegistry,
+    pub cluster_store: RaftStore,
     pub machines: Machines,
     pub images: Images,
     pub backups: Backups,
@@ -109,7 +109,7 @@ impl NodeHandle {
             machines: self.machines.clone(),
             gossip: self.gossip.clone(),
             record: self.record.clone(),
-            registry: self.registry.clone(),
+            cluster_store: self.cluster_store.clone(),
             backhaul: self.backhaul.clone(),
             reader: self.reader.clone(),
         }
@@ -118,7 +118,7 @@ impl NodeHandle {
     pub(crate) fn readiness(&self) -> Readiness {
         Readiness {
             number: self.number,
-            registry: self.registry.clone(),
+            cluster_store: self.cluster_store.clone(),
             edge: self.edge.clone(),
             edges: self.edges.clone(),
             record: self.record.clone(),
@@ -132,7 +132,7 @@ impl NodeHandle {
             number: self.number,
             identity: self.identity.clone(),
             config: self.config.clone(),
-            registry: self.registry.clone(),
+            cluster_store: self.cluster_store.clone(),
             backhaul: self.backhaul.clone(),
         }
     }
@@ -160,7 +160,7 @@ impl NodeHandle {
             reader: self.reader.clone(),
             backhaul: self.backhaul.clone(),
             peers: self.peers.clone(),
-            registry: self.registry.clone(),
+            cluster_store: self.cluster_store.clone(),
             regions: self.regions.clone(),
             events: self.events.clone(),
         }
@@ -221,14 +221,14 @@ impl NodeHandle {
     /// Returns once this node was removed from the cluster: its own cluster store says so, or the other members refuse its
     /// connections.
     pub async fn until_removed(&self) {
-        let mut states = self.registry.watch();
-        let removed_in_registry = async {
+        let mut states = self.cluster_store.watch();
+        let removed_in_cluster_store = async {
             if states.wait_for(|(_, state)| state.was_removed(self.number)).await.is_err() {
                 std::future::pending().await
             }
         };
         tokio::select! {
-            () = removed_in_registry => {}
+            () = removed_in_cluster_store => {}
             () = self.backhaul.until_removed() => {}
         }
     }

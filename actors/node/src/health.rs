@@ -14,7 +14,7 @@ use skein_cluster::gossip::Gossip;
 use skein_cluster::publish::PublishStatus;
 use skein_edge::Edge;
 use skein_progress as progress;
-use skein_storage::registry::{Outdated, RaftRegistry};
+use skein_storage::cluster_store::{Outdated, RaftStore};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -24,7 +24,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 #[derive(Debug, Default)]
 struct Problems {
     /// Why the node can't follow the cluster store.
-    registry: Option<String>,
+    cluster_store: Option<String>,
     outdated: Option<Outdated>,
     is_stale: bool,
 }
@@ -34,14 +34,14 @@ impl Problems {
         if self.is_stale {
             return Some(STALE_VIEW.to_owned());
         }
-        self.registry.clone().or(self.outdated.as_ref().map(Outdated::to_string))
+        self.cluster_store.clone().or(self.outdated.as_ref().map(Outdated::to_string))
     }
 }
 
 /// The parts of a node that can have problems, and those that react to them.
 #[derive(Clone)]
 pub(crate) struct HealthSources {
-    pub(crate) registry: RaftRegistry,
+    pub(crate) cluster_store: RaftStore,
     pub(crate) publish_status: Arc<PublishStatus>,
     pub(crate) edge: Edge,
     pub(crate) gossip: Gossip,
@@ -52,32 +52,32 @@ pub(super) async fn run(node: HealthSources, cancel: CancellationToken) {
     let problems = watch::Sender::new(Problems::default());
     tokio::select! {
         () = cancel.cancelled() => {}
-        never = follow_registry(&node.registry, &problems) => match never {},
-        never = follow_outdated(&node.registry, &problems) => match never {},
-        never = follow_snapshots(&node, &problems) => match never {},
+        never = follow_cluster_store(&node.cluster_store, &problems) => match never {},
+        never = follow_outdated(&node.cluster_store, &problems) => match never {},
+        never = follow_cluster_views(&node, &problems) => match never {},
         () = publish(&node, problems.subscribe()) => {}
     }
 }
 
-async fn follow_registry(registry: &RaftRegistry, problems: &watch::Sender<Problems>) -> Infallible {
+async fn follow_cluster_store(cluster_store: &RaftStore, problems: &watch::Sender<Problems>) -> Infallible {
     loop {
-        let trouble = registry.until_trouble().await;
+        let trouble = cluster_store.until_trouble().await;
         tracing::warn!(%trouble, "this node can't follow the cluster store; until it can, it refuses tokens, unless it is the only node");
-        problems.send_modify(|problems| problems.registry = Some(trouble.to_string()));
-        registry.until_caught_up().await;
+        problems.send_modify(|problems| problems.cluster_store = Some(trouble.to_string()));
+        cluster_store.until_caught_up().await;
         tracing::info!("this node follows the cluster store again");
-        problems.send_modify(|problems| problems.registry = None);
+        problems.send_modify(|problems| problems.cluster_store = None);
     }
 }
 
-async fn follow_outdated(registry: &RaftRegistry, problems: &watch::Sender<Problems>) -> Infallible {
+async fn follow_outdated(cluster_store: &RaftStore, problems: &watch::Sender<Problems>) -> Infallible {
     loop {
-        let outdated = registry.outdated().filter(|outdated| *outdated != Outdated::Starting);
+        let outdated = cluster_store.outdated().filter(|outdated| *outdated != Outdated::Starting);
         let interval = if outdated.is_some() { CHECK_INTERVAL } else { clock::IDLE_TICK };
         if problems.borrow().outdated != outdated {
             match &outdated {
                 Some(outdated) => tracing::error!(
-                    reason = registry.explain(outdated),
+                    reason = cluster_store.explain(outdated),
                     "this node can't trust its cluster store; until it can, it refuses the tokens of organizations"
                 ),
                 None => tracing::info!("this node's cluster store is up to date again"),
@@ -88,7 +88,7 @@ async fn follow_outdated(registry: &RaftRegistry, problems: &watch::Sender<Probl
     }
 }
 
-async fn follow_snapshots(node: &HealthSources, problems: &watch::Sender<Problems>) -> Infallible {
+async fn follow_cluster_views(node: &HealthSources, problems: &watch::Sender<Problems>) -> Infallible {
     loop {
         clock::next_tick(if node.publish_status.is_folding() { CHECK_INTERVAL } else { clock::IDLE_TICK })
             .await;

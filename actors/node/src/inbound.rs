@@ -14,7 +14,7 @@ use skein_model::wire::{ApiAnswer, ApiCall, OpenTerminal, Outbound, OutboundData
 use skein_model::{NodeNumber, codec};
 use skein_routing::autostop::start::Demand;
 use skein_routing::explain::RequestRef;
-use skein_storage::registry::ReplicationProblem;
+use skein_storage::cluster_store::ReplicationProblem;
 use tokio::time::Instant;
 use tower::ServiceExt as _;
 
@@ -49,7 +49,7 @@ impl Inbound for NodeInbound {
             match query {
                 Query::Api(call) => this.api(call).await,
                 Query::Config(hash) => Ok(this.node.machines.config_json(hash).unwrap_or_default()),
-                Query::Registry(message) => this.node.registry.handle(peer, message.into()).await,
+                Query::ClusterStore(message) => this.node.cluster_store.handle(peer, message.into()).await,
                 Query::Version => {
                     let versions =
                         this.node.convergence().own_versions().await.map_err(|error| error.to_string())?;
@@ -57,7 +57,7 @@ impl Inbound for NodeInbound {
                 }
                 Query::Barrier(mut versions) => {
                     // A node with a full disk can't follow the cluster store, and must not hold up the commands for others.
-                    if this.node.registry.trouble() == Some(ReplicationProblem::DiskFull) {
+                    if this.node.cluster_store.trouble() == Some(ReplicationProblem::DiskFull) {
                         versions.iter_mut().for_each(|versions| versions.applied = 0);
                     }
                     let deadline = Instant::now() + barrier::ANSWER_TIMEOUT;
@@ -91,12 +91,12 @@ impl Inbound for NodeInbound {
                     this.node.edge.invalidate_cached_replays(message).map(|()| Bytes::new())
                 }
                 Query::Challenge(host) => {
-                    let facts = this.node.registry.state();
+                    let facts = this.node.cluster_store.state();
                     let challenge = facts.challenge(host.as_str());
                     Ok(challenge.map(|challenge| codec::encode(&**challenge).into()).unwrap_or_default())
                 }
                 Query::ListenAddress => {
-                    let address = this.node.registry.state().node(peer).map(|node| node.backhaul);
+                    let address = this.node.cluster_store.state().node(peer).map(|node| node.backhaul);
                     Ok(address.map(|address| codec::encode(&address).into()).unwrap_or_default())
                 }
                 Query::Activity => {
@@ -108,9 +108,9 @@ impl Inbound for NodeInbound {
                 }
                 Query::Images(query) => this.node.images.answer(peer, &query).await,
                 Query::Backups(request) => Ok(this.node.backups.answer(&request).await),
-                Query::BackupFolder(call) => Ok(skein_backups::answer_folder_call(call).await),
+                Query::BackupDirectory(call) => Ok(skein_backups::answer_directory_call(call).await),
                 Query::VolumeSizes(app) => {
-                    let facts = this.node.registry.state();
+                    let facts = this.node.cluster_store.state();
                     let sizes =
                         crate::disk::volume_sizes(&this.node.machines, &facts, this.node.number, app).await;
                     sizes.map(|sizes| codec::encode(&sizes).into()).map_err(|error| error.to_string())

@@ -9,7 +9,7 @@ use skein_cluster::join::check_family;
 use skein_cluster::{BoxFuture, token};
 use skein_model::facts::{Command, Outcome, Refusal};
 use skein_model::wire::{JoinRefusal, JoinReply, JoinRequest};
-use skein_storage::registry::{ProposeError, RaftRegistry};
+use skein_storage::cluster_store::{ProposeError, RaftStore};
 
 use super::catch_up::CatchUp;
 
@@ -18,7 +18,7 @@ use super::catch_up::CatchUp;
 #[derive(Clone)]
 pub(super) struct Admission {
     /// The cluster store, which checks tokens and assigns node numbers.
-    pub(super) registry: RaftRegistry,
+    pub(super) cluster_store: RaftStore,
     /// Catches up with the leader before an unknown token is refused.
     pub(super) catch_up: CatchUp,
     /// The key under which the CA's private key is encrypted.
@@ -27,7 +27,7 @@ pub(super) struct Admission {
 
 impl JoinPolicy for Admission {
     fn level(&self) -> u32 {
-        self.registry.state().level()
+        self.cluster_store.state().level()
     }
 
     fn join(
@@ -51,7 +51,7 @@ impl Admission {
         // Parsed first: a request that cannot be signed must not spend a use of the token.
         let key = Authority::request_key_hash(&request.csr).map_err(final_refusal)?;
         let unknown = || JoinRefusal::NotNow("this node does not know its cluster yet".to_owned());
-        let settings = self.registry.state().settings().cloned().ok_or_else(unknown)?;
+        let settings = self.cluster_store.state().settings().cloned().ok_or_else(unknown)?;
         let own = request.backhaul.ip();
         let command = Command::AddNode {
             token,
@@ -62,20 +62,20 @@ impl Admission {
             backhaul: request.backhaul,
         };
         self.check(&command).await?;
-        let members: Vec<SocketAddr> = self.registry.state().nodes().map(|node| node.backhaul).collect();
+        let members: Vec<SocketAddr> = self.cluster_store.state().nodes().map(|node| node.backhaul).collect();
         check_family(own, &members).map_err(final_refusal)?;
         // The key is read once, so that it fits the CA even while the cluster replaces both.
         let data_key = self.data_key.only_current();
         let authority = Authority::open(&settings.authority, &settings.authority_key, &data_key)
             .map_err(|error| JoinRefusal::NotNow(error.to_string()))?;
-        let (number, name) = match self.registry.propose(command).await.map_err(join_refusal)? {
+        let (number, name) = match self.cluster_store.propose(command).await.map_err(join_refusal)? {
             (Outcome::Node(number, name), _) => (number, name),
             (other, _) => {
                 return Err(final_refusal(format!("the cluster store answered {other:?} to a join")));
             }
         };
         let certificate = authority.sign(&request.csr, number).map_err(final_refusal)?;
-        let state = self.registry.state();
+        let state = self.cluster_store.state();
         let others = state.nodes().filter(|node| node.number != number);
         Ok(JoinReply {
             number,
@@ -90,7 +90,7 @@ impl Admission {
     /// Checks the command against this node's copy of the cluster store. Any client that reaches the backhaul port can send
     /// a join request, so a refusal must not write a log entry.
     async fn check(&self, command: &Command) -> Result<(), JoinRefusal> {
-        let preview = || self.registry.state().preview(command, clock::unix_ms());
+        let preview = || self.cluster_store.state().preview(command, clock::unix_ms());
         if preview().is_ok() {
             return Ok(());
         }
@@ -110,7 +110,7 @@ fn final_refusal(reason: impl ToString) -> JoinRefusal {
 fn join_refusal(error: ProposeError) -> JoinRefusal {
     match error {
         ProposeError::Refused(refusal) => JoinRefusal::Final(refusal.to_string()),
-        ProposeError::NoMajority { .. }
+        ProposeError::NoQuorum { .. }
         | ProposeError::LevelTooLow { .. }
         | ProposeError::Timeout
         | ProposeError::DiskFull

@@ -6,7 +6,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use skein_clock as clock;
-use skein_cluster::SnapshotReader;
+use skein_cluster::ClusterViewReader;
 use skein_cluster::backhaul::Backhaul;
 use skein_edge::Edge;
 use skein_machine::OWN_PROGRAM;
@@ -24,7 +24,7 @@ pub(crate) struct Keeper {
     pub(crate) sockets: KeptSockets,
     pub(crate) cgroups: Option<Cgroups>,
     pub(crate) backhaul: Backhaul,
-    pub(crate) reader: SnapshotReader,
+    pub(crate) reader: ClusterViewReader,
 }
 
 impl Keeper {
@@ -51,9 +51,9 @@ impl Keeper {
     }
 
     fn notices(&self) -> Vec<Notice> {
-        let snapshot = self.reader.load();
+        let cluster_view = self.reader.load();
         let addressed =
-            |(node, bytes)| Some(Notice { to: snapshot.nodes.get(&node)?.record.wireguard?.at, bytes });
+            |(node, bytes)| Some(Notice { to: cluster_view.nodes.get(&node)?.record.wireguard?.at, bytes });
         self.backhaul.end_notices().into_iter().filter_map(addressed).collect()
     }
 

@@ -19,7 +19,7 @@ use skein_model::facts::{AppAuthority, Command, NewAuthorities};
 use skein_model::wire::{ClusterKeys, Query};
 use skein_model::{NodeName, NodeNumber, codec};
 use skein_progress as progress;
-use skein_storage::registry::{RaftRegistry, Registry as _};
+use skein_storage::cluster_store::{ClusterStore as _, RaftStore};
 use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -40,7 +40,7 @@ pub struct KeyKeeper {
     pub(crate) number: NodeNumber,
     pub(crate) identity: Arc<Identity>,
     pub(crate) config: Arc<NodeConfig>,
-    pub(crate) registry: RaftRegistry,
+    pub(crate) cluster_store: RaftStore,
     pub(crate) backhaul: Backhaul,
 }
 
@@ -50,7 +50,7 @@ pub(crate) async fn answer(
     peer: NodeNumber,
     offered: Option<ClusterKeys>,
 ) -> Result<Bytes, String> {
-    if node.registry.state().node(peer).is_none() {
+    if node.cluster_store.state().node(peer).is_none() {
         return Err(format!("the cluster store of {} has no node {peer}", node.name));
     }
     match offered {
@@ -79,7 +79,7 @@ async fn keys_of(node: &KeyKeeper, other: NodeNumber) -> anyhow::Result<ClusterK
 /// # Errors
 /// When a node does not store the key, or the cluster store refuses. The cluster keeps its keys then.
 pub async fn replace(node: &KeyKeeper) -> anyhow::Result<Vec<u8>> {
-    let facts = node.registry.state();
+    let facts = node.cluster_store.state();
     let settings = facts.settings().context("the cluster is not initialized")?;
     let data_key = DataKey::generate();
     let authority = Authority::succeed(&settings.authority)?;
@@ -99,7 +99,7 @@ pub async fn replace(node: &KeyKeeper) -> anyhow::Result<Vec<u8>> {
             })?;
     }
     accept(node, keys.clone()).await?;
-    node.registry.propose(command).await?;
+    node.cluster_store.propose(command).await?;
     Ok(keys.authority)
 }
 
@@ -109,20 +109,20 @@ pub async fn replace(node: &KeyKeeper) -> anyhow::Result<Vec<u8>> {
 /// When a node or the cluster store does not answer. The leader completes the work later.
 pub async fn complete(node: &KeyKeeper, authority: &[u8]) -> anyhow::Result<()> {
     let deadline = Instant::now() + ASK_TIMEOUT;
-    for other in node.registry.state().nodes() {
+    for other in node.cluster_store.state().nodes() {
         while keys_of(node, other.number).await?.authority != authority {
             ensure!(Instant::now() < deadline, "{} does not use the new keys yet", other.name);
             tokio::time::sleep(SWITCH_INTERVAL).await;
         }
     }
-    node.registry.catch_up().await?;
+    node.cluster_store.catch_up().await?;
     reseal(node).await
 }
 
 async fn reseal(node: &KeyKeeper) -> anyhow::Result<()> {
     let data_key = node.identity.data_key();
     let mut stale = Vec::new();
-    for before in node.registry.state().facts() {
+    for before in node.cluster_store.state().facts() {
         let mut after = before.clone();
         match sealed::reseal(&mut after, data_key, data_key) {
             Ok(has_changed) => stale.extend(has_changed.then_some((before, after))),
@@ -130,7 +130,7 @@ async fn reseal(node: &KeyKeeper) -> anyhow::Result<()> {
         }
     }
     for facts in sealed::batches(stale, |(before, _)| before) {
-        node.registry.propose(Command::Reseal { facts }).await?;
+        node.cluster_store.propose(Command::Reseal { facts }).await?;
     }
     Ok(())
 }
@@ -138,13 +138,13 @@ async fn reseal(node: &KeyKeeper) -> anyhow::Result<()> {
 /// Follows the cluster store's CA, and renews the node's certificate in time, until cancelled.
 pub(crate) async fn run(node: KeyKeeper, cancel: CancellationToken) {
     let following = async {
-        let mut states = node.registry.watch();
+        let mut states = node.cluster_store.watch();
         let mut last_error = None;
         let mut resealed = Instant::now();
         loop {
             states.mark_unchanged();
             let mut result = progress::step("renew the keys", follow(&node)).await;
-            let is_leader = node.registry.status().leader == Some(node.number);
+            let is_leader = node.cluster_store.status().leader == Some(node.number);
             if result.is_ok()
                 && is_leader
                 && node.identity.data_key().all().len() > 1
@@ -169,7 +169,7 @@ pub(crate) async fn run(node: KeyKeeper, cancel: CancellationToken) {
 }
 
 async fn follow(node: &KeyKeeper) -> anyhow::Result<()> {
-    let facts = node.registry.state();
+    let facts = node.cluster_store.state();
     let identity = &node.identity;
     // After a start, the cluster store can be older than the identity.
     let Some(settings) = facts.settings().filter(|settings| !identity.has_replaced(&settings.authority))

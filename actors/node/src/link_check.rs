@@ -27,7 +27,7 @@ const PROBES_OF_CLUSTER: usize = 6_000;
 
 /// The results for all other nodes, by name.
 pub async fn check_all(node: &NodeHandle) -> Vec<LinkCheckJson> {
-    let facts = node.registry.state();
+    let facts = node.cluster_store.state();
     let others = facts.nodes().filter(|other| other.number != node.number);
     let mut checks =
         others.map(|other| check(node.clone(), Arc::clone(other))).collect::<JoinSet<_>>().join_all().await;
@@ -67,7 +67,7 @@ async fn quality(node: &NodeHandle, other: NodeNumber) -> Option<LinkQualityJson
     tokio::time::sleep(PERIOD).await;
     let sent_bytes = node.backhaul.traffic(other)?.sent_bytes.checked_sub(before.sent_bytes)?;
 
-    let links = node.registry.state().nodes().count().pow(2).max(1);
+    let links = node.cluster_store.state().nodes().count().pow(2).max(1);
     let count = (PROBES_OF_CLUSTER / links).clamp(1, PROBES_OF_LINK) as u32;
     let probes = (0..count).map(|number| {
         let backhaul = node.backhaul.clone();

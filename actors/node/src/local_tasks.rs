@@ -10,21 +10,21 @@ use skein_model::MachineId;
 use skein_model::facts::{Deferred, Work};
 use skein_model::machine::MachineConfig;
 use skein_releases::fleet::LocalTask;
-use skein_storage::registry::RaftRegistry;
+use skein_storage::cluster_store::RaftStore;
 
 /// The least time between two counts of the age of snapshots.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10 * 60);
 
 pub struct LocalTasks {
     machines: Machines,
-    registry: RaftRegistry,
+    cluster_store: RaftStore,
     /// When the age of the snapshots was last counted.
     counted_at: Mutex<Instant>,
 }
 
 impl LocalTasks {
-    pub fn new(machines: Machines, registry: RaftRegistry) -> Self {
-        Self { machines, registry, counted_at: Mutex::new(clock::now()) }
+    pub fn new(machines: Machines, cluster_store: RaftStore) -> Self {
+        Self { machines, cluster_store, counted_at: Mutex::new(clock::now()) }
     }
 
     pub async fn perform(&self, local_task: LocalTask) -> Result<(), MachineError> {
@@ -88,7 +88,7 @@ impl LocalTasks {
     }
 
     async fn destroy_orphan(&self, id: MachineId) -> Result<(), MachineError> {
-        let foreign = self.machines.foreign_apps(&self.registry.state()).await?;
+        let foreign = self.machines.foreign_apps(&self.cluster_store.state()).await?;
         if self.machines.app_of(id).is_some_and(|(app, _)| foreign.contains(&app)) {
             return Err(MachineError::Precondition(
                 "it is of another cluster, and may have the only copy of its data".into(),
@@ -104,11 +104,14 @@ impl LocalTasks {
         let copies = self.machines.abandoned_copies().await?;
         if !copies.is_empty() {
             // The cluster store may have accepted a volume although its answer did not arrive.
-            self.registry.catch_up().await.map_err(|error| MachineError::Unavailable(error.to_string()))?;
+            self.cluster_store
+                .catch_up()
+                .await
+                .map_err(|error| MachineError::Unavailable(error.to_string()))?;
         }
         let mut result = Ok(());
         for copy in copies {
-            let is_registered = self.registry.state().volume(copy.id()).is_some();
+            let is_registered = self.cluster_store.state().volume(copy.id()).is_some();
             result = result.and(if is_registered { copy.keep().await } else { copy.discard().await });
         }
         result
@@ -123,10 +126,10 @@ impl LocalTasks {
     }
 
     async fn remove_old_snapshots(&self) -> Result<(), MachineError> {
-        let foreign = self.machines.foreign_apps(&self.registry.state()).await?;
+        let foreign = self.machines.foreign_apps(&self.cluster_store.state()).await?;
         self.machines
             .remove_old_snapshots(|app| {
-                !foreign.contains(&app) && self.registry.state().is_destroyed_app(app)
+                !foreign.contains(&app) && self.cluster_store.state().is_destroyed_app(app)
             })
             .await
     }

@@ -14,9 +14,9 @@ use skein_clock as clock;
 use skein_cluster::identity::DataKey;
 use skein_descriptors::DescriptorUse;
 use skein_http::ServerOptions;
-use skein_machine::ApiSocketFolder;
+use skein_machine::ApiSocketDirectory;
 use skein_model::{AppId, MachineId};
-use skein_storage::registry::RaftRegistry;
+use skein_storage::cluster_store::RaftStore;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::task::JoinSet;
 
@@ -33,10 +33,10 @@ pub struct CallingMachine(pub MachineId);
 #[derive(Debug, Clone)]
 pub(super) struct MachineApiSockets {
     /// The directory of the sockets, which only the node's own user can enter.
-    pub(super) folder: PathBuf,
+    pub(super) directory: PathBuf,
     pub(super) data_key: DataKey,
     pub(super) servers: Arc<OnceLock<NodeServers>>,
-    pub(super) registry: RaftRegistry,
+    pub(super) cluster_store: RaftStore,
     /// Puts certificate files beside the sockets.
     pub(super) roots: TrustedRoots,
 }
@@ -58,15 +58,15 @@ impl Drop for SocketGuard {
 
 impl MachineApiSockets {
     /// Creates the socket of a Machine that is about to start.
-    pub(super) fn open(&self, machine: MachineId, app: AppId) -> io::Result<ApiSocketFolder> {
-        std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.folder)?;
-        let folder = self.folder.join(machine.to_string());
-        std::fs::DirBuilder::new().recursive(true).mode(0o755).create(&folder)?;
-        let variables = self.roots.link(&self.registry.state(), &folder).unwrap_or_else(|error| {
+    pub(super) fn open(&self, machine: MachineId, app: AppId) -> io::Result<ApiSocketDirectory> {
+        std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.directory)?;
+        let directory = self.directory.join(machine.to_string());
+        std::fs::DirBuilder::new().recursive(true).mode(0o755).create(&directory)?;
+        let variables = self.roots.link(&self.cluster_store.state(), &directory).unwrap_or_else(|error| {
             tracing::warn!(%machine, %error, "the Machine does not trust the certificates of <app>.flycast: its certificate files can't be written");
             BTreeMap::new()
         });
-        let path = folder.join("api");
+        let path = directory.join("api");
         match std::fs::remove_file(&path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             // A leftover from an earlier run of this node or of the Machine is removed.
@@ -93,8 +93,8 @@ impl MachineApiSockets {
                 }
             }
         });
-        Ok(ApiSocketFolder {
-            folder,
+        Ok(ApiSocketDirectory {
+            directory,
             variables,
             keeps_open: Arc::new(SocketGuard { path, _accepting: accepting }),
         })

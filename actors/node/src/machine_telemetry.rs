@@ -11,7 +11,7 @@ use skein_descriptors::{DescriptorShortage, DescriptorUse};
 use skein_machine::TelemetryReceiver;
 use skein_model::{MachineId, NodeName, RegionCode};
 use skein_progress as progress;
-use skein_storage::registry::RaftRegistry;
+use skein_storage::cluster_store::RaftStore;
 use skein_telemetry::{Exporter, MACHINE_HEADER, Receiver, Sender, Senders};
 use tokio_util::sync::CancellationToken;
 
@@ -25,7 +25,7 @@ pub(super) struct OwnMachines {
     pub(super) node: NodeName,
     pub(super) region: RegionCode,
     pub(super) local: LocalReader,
-    pub(super) registry: RaftRegistry,
+    pub(super) cluster_store: RaftStore,
 }
 
 struct KnownSenders {
@@ -41,8 +41,8 @@ impl std::fmt::Debug for KnownSenders {
 
 impl Senders for KnownSenders {
     fn sender(&self, machine: MachineId) -> Option<Sender> {
-        let OwnMachines { node, region, local, registry } = &self.machines;
-        let app = registry.state().app_label(local.load().get(&machine)?.app)?;
+        let OwnMachines { node, region, local, cluster_store } = &self.machines;
+        let app = cluster_store.state().app_label(local.load().get(&machine)?.app)?;
         Some(Sender { app, machine, region: *region, node: node.clone() })
     }
 
@@ -52,7 +52,7 @@ impl Senders for KnownSenders {
     }
 
     fn is_foreign_name(&self, sender: &Sender, name: &str) -> bool {
-        self.machines.registry.state().app_by_name(name).is_some_and(|app| app.org != sender.app.org_id)
+        self.machines.cluster_store.state().app_by_name(name).is_some_and(|app| app.org != sender.app.org_id)
     }
 }
 

@@ -171,8 +171,8 @@ mod tests {
 
     #[test]
     fn mapping_that_could_not_be_written_is_not_kept() {
-        let folder = tempfile::tempdir().unwrap();
-        let data_dir = folder.path().join("node");
+        let directory = tempfile::tempdir().unwrap();
+        let data_dir = directory.path().join("node");
         let path = data_dir.join("mappings.json");
         let [public, connect] = ["203.0.113.1:80", "127.0.0.1:40000"].map(|address| address.parse().unwrap());
         let mut mappings = BTreeMap::new();

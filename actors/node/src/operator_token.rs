@@ -10,7 +10,7 @@ use skein_entropy::Entropy;
 use skein_model::facts::{Command, Scope, Token};
 use skein_model::{NodeNumber, TokenId};
 use skein_progress as progress;
-use skein_storage::registry::RaftRegistry;
+use skein_storage::cluster_store::RaftStore;
 use tokio_util::sync::CancellationToken;
 
 use crate::{OPERATOR_TOKEN, TokenText, files};
@@ -47,13 +47,13 @@ pub(crate) fn report_if_lost(data_dir: &Path, own: NodeNumber) {
 }
 
 /// Creates a token if one was requested, as soon as the cluster store has a quorum. Returns when cancelled.
-pub(crate) async fn run(registry: RaftRegistry, data_dir: PathBuf, cancel: CancellationToken) {
+pub(crate) async fn run(cluster_store: RaftStore, data_dir: PathBuf, cancel: CancellationToken) {
     let creating = async {
         // Every attempt has the same token, because a proposal without an answer can have been accepted.
         let (text, token) = generate();
         while data_dir.join(REQUEST).exists() {
             if let Err(error) =
-                progress::attempt("create the token", create(&registry, &data_dir, &text, &token)).await
+                progress::attempt("create the token", create(&cluster_store, &data_dir, &text, &token)).await
             {
                 tracing::warn!(
                     error = format!("{error:#}"),
@@ -69,13 +69,13 @@ pub(crate) async fn run(registry: RaftRegistry, data_dir: PathBuf, cancel: Cance
 }
 
 async fn create(
-    registry: &RaftRegistry,
+    cluster_store: &RaftStore,
     data_dir: &Path,
     text: &TokenText,
     token: &Token,
 ) -> anyhow::Result<()> {
-    if registry.state().token(token.id).is_none() {
-        registry.propose(Command::CreateToken { token: token.clone() }).await?;
+    if cluster_store.state().token(token.id).is_none() {
+        cluster_store.propose(Command::CreateToken { token: token.clone() }).await?;
     }
     files::write_bytes(&data_dir.join(OPERATOR_TOKEN), text.to_string().as_bytes())?;
     std::fs::remove_file(data_dir.join(REQUEST)).with_context(|| format!("remove {REQUEST}"))?;

@@ -10,7 +10,7 @@ use std::time::Duration;
 use axum::Router;
 use axum::extract::ConnectInfo;
 use skein_cluster::local::LocalMachine;
-use skein_cluster::{BoxFuture, LocalReader, Peers, SnapshotReader, Upstream};
+use skein_cluster::{BoxFuture, ClusterViewReader, LocalReader, Peers, Upstream};
 use skein_descriptors::{self as descriptors, DescriptorUse};
 use skein_dns::{Dns, DnsClient, Transport};
 use skein_edge::Edge;
@@ -43,7 +43,7 @@ pub(super) struct OutsideConnector {
     /// Connects Machines to other hosts.
     pub(super) egress: Egress,
     pub(super) dns: Dns,
-    pub(super) reader: SnapshotReader,
+    pub(super) reader: ClusterViewReader,
     /// Round-trip times and failure suspicion of the other nodes.
     pub(super) peers: Arc<Peers>,
     pub(super) regions: Arc<Regions>,
@@ -86,11 +86,11 @@ impl OutsideNetwork for OutsideConnector {
     }
 
     fn serves_flycast(&self, address: Ipv6Addr) -> bool {
-        self.reader.load().registry.flycast_at(address.into()).is_some()
+        self.reader.load().cluster_store.flycast_at(address.into()).is_some()
     }
 
     fn is_proxied(&self, address: IpAddr) -> bool {
-        self.reader.load().registry.is_proxied_at(self.own, address)
+        self.reader.load().cluster_store.is_proxied_at(self.own, address)
     }
 
     fn relay_node(&self, to: NodeNumber, unreachable: &[NodeNumber]) -> Option<NodeNumber> {
@@ -139,7 +139,7 @@ impl OutsideConnector {
     async fn open_from_service(&self, flow: OutboundFlow) -> io::Result<Option<Box<dyn UdpFlow>>> {
         let FlowAddresses { from, to } = flow.addresses;
         let Some(machine) = self.machine_with_network(flow.caller) else { return Ok(None) };
-        let facts = self.egress.registry.state();
+        let facts = self.egress.cluster_store.state();
         let Some(public) =
             service::public_source(&facts, self.own, (machine.app, &machine.config), from.port(), to)
         else {
@@ -154,8 +154,8 @@ impl OutsideConnector {
             }
             return service::open(edge, machine.id, public, to).map(Some);
         }
-        let snapshot = self.reader.load();
-        let others = snapshot.nodes.iter().filter(|(number, node)| **number != self.own && node.alive);
+        let cluster_view = self.reader.load();
+        let others = cluster_view.nodes.iter().filter(|(number, node)| **number != self.own && node.alive);
         let mut others: Vec<NodeNumber> = others.map(|(number, _)| *number).collect();
         others.sort_by_key(|node| (self.peers.suspect(*node), self.peers.rtt(*node)));
         let relayed = OutboundDatagrams { machine: machine.id, from, to, is_service: true };
@@ -192,8 +192,8 @@ impl OutsideConnector {
                 _ => Err(io::ErrorKind::ConnectionRefused.into()),
             };
         }
-        let registry = Arc::clone(&self.reader.load().registry);
-        if registry.flycast_at(to.ip()).is_some_and(|address| address.network == caller.network) {
+        let cluster_store = Arc::clone(&self.reader.load().cluster_store);
+        if cluster_store.flycast_at(to.ip()).is_some_and(|address| address.network == caller.network) {
             return Ok(Box::new(self.servers()?.edge.connect(from, to).await?));
         }
         if let Some(destination) = self.private_destination(to) {
@@ -205,7 +205,7 @@ impl OutsideConnector {
                 None => Box::new(machine.upstream.connect(to.into()).await?),
             });
         }
-        if registry.is_proxied_at(self.own, to.ip()) {
+        if cluster_store.is_proxied_at(self.own, to.ip()) {
             return Ok(Box::new(self.servers()?.edge.connect(from, to).await?));
         }
         Ok(self.egress.connect(self.egress_machine(caller)?, to).await?.stream)
@@ -217,7 +217,7 @@ impl OutsideConnector {
     /// # Errors
     /// If this node has no such Machine. It could have static addresses, and must not connect from another.
     fn egress_machine(&self, caller: PrivateAddress) -> io::Result<Option<MachineId>> {
-        if caller.is_peer() || self.egress.registry.state().egress().next().is_none() {
+        if caller.is_peer() || self.egress.cluster_store.state().egress().next().is_none() {
             return Ok(None);
         }
         let machine = self.machine_with_network(caller).ok_or(io::ErrorKind::HostUnreachable)?;
@@ -247,8 +247,8 @@ impl OutsideConnector {
 
     /// The id of the Machine with this address, on any node.
     fn machine_id(&self, address: PrivateAddress) -> Option<MachineId> {
-        let snapshot = self.reader.load();
-        let mut machines = snapshot.nodes.get(&address.node)?.machines.iter();
+        let cluster_view = self.reader.load();
+        let mut machines = cluster_view.nodes.get(&address.node)?.machines.iter();
         machines.find(|(_, machine)| machine.record.number == address.number).map(|(id, _)| *id)
     }
 
@@ -258,11 +258,11 @@ impl OutsideConnector {
 
     /// The Machine of this node with the address `private_address`, if it runs without a network namespace of its own.
     fn machine(&self, private_address: PrivateAddress) -> Option<Arc<LocalMachine>> {
-        let snapshot = self.reader.load();
-        let node = snapshot.nodes.get(&self.own).filter(|_| private_address.node == self.own)?;
+        let cluster_view = self.reader.load();
+        let node = cluster_view.nodes.get(&self.own).filter(|_| private_address.node == self.own)?;
         let (id, machine) =
             node.machines.iter().find(|(_, machine)| machine.record.number == private_address.number)?;
-        let app = snapshot.registry.app(machine.record.app)?;
+        let app = cluster_view.cluster_store.app(machine.record.app)?;
         let local = self.local.load().get(id).map(Arc::clone)?;
         let inside = matches!(local.upstream, Upstream::Inside(..));
         (app.network == private_address.network && !inside).then_some(local)

@@ -10,7 +10,7 @@ use skein_model::facts::{Command, Entrance, Facts, OPERATIONS_LEVEL};
 use skein_model::wire::Query;
 use skein_model::{NodeName, NodeNumber, codec};
 use skein_progress as progress;
-use skein_storage::registry::{RaftRegistry, Registry as _};
+use skein_storage::cluster_store::{ClusterStore as _, RaftStore};
 use tokio_util::sync::CancellationToken;
 
 /// The pause before a failed update of the cluster store is retried.
@@ -24,12 +24,12 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(3);
 /// # Errors
 /// When there is such a process.
 pub(super) async fn check_no_duplicate(
-    registry: &RaftRegistry,
+    cluster_store: &RaftStore,
     backhaul: &Backhaul,
     (number, own): (NodeNumber, SocketAddr),
     name: &NodeName,
 ) -> anyhow::Result<()> {
-    let registered = registry.state().node(number).map(|node| node.backhaul);
+    let registered = cluster_store.state().node(number).map(|node| node.backhaul);
     match registered.filter(|registered| *registered != own) {
         Some(other_address) if backhaul.find_duplicate(other_address).await.is_some() => anyhow::bail!(
             "the node {name} runs already: a process with its identity answers at {other_address}; a copy of its data \
@@ -45,21 +45,25 @@ pub(super) async fn check_no_duplicate(
 /// This detects copies that could not reach each other when the later one started. A process whose registered address
 /// differs from its own contacts that address. Only the older process ends, so the two never both end.
 pub(super) async fn run(
-    registry: RaftRegistry,
+    cluster_store: RaftStore,
     backhaul: Backhaul,
     number: NodeNumber,
     own: SocketAddr,
 ) -> SocketAddr {
     tokio::select! {
-        other_address = update_registry(&registry, &backhaul, number, own) => other_address,
-        other_address = poll_other_nodes(&registry, &backhaul, number, own) => other_address,
+        other_address = update_cluster_store(&cluster_store, &backhaul, number, own) => other_address,
+        other_address = poll_other_nodes(&cluster_store, &backhaul, number, own) => other_address,
         // The two processes displace each other's connections, so the other one may never get its address into the cluster store.
         address = backhaul.until_replaced() => address,
     }
 }
 
 /// Keeps in the cluster store where clients reach this node, until cancelled. A node that they can't reach has no entry.
-pub(super) async fn publish_entrance(registry: RaftRegistry, entrance: Entrance, cancel: CancellationToken) {
+pub(super) async fn publish_entrance(
+    cluster_store: RaftStore,
+    entrance: Entrance,
+    cancel: CancellationToken,
+) {
     let is_due = |facts: &Facts| {
         let is_empty = entrance.addresses.is_empty()
             && entrance.name_server.is_empty()
@@ -68,12 +72,12 @@ pub(super) async fn publish_entrance(registry: RaftRegistry, entrance: Entrance,
         !is_known && facts.level() >= OPERATIONS_LEVEL && facts.node(entrance.node).is_some()
     };
     let publishing = async {
-        let mut states = registry.watch();
-        if !is_due(&registry.state()) {
+        let mut states = cluster_store.watch();
+        if !is_due(&cluster_store.state()) {
             progress::succeeded();
         }
         while states.wait_for(|(_, facts)| is_due(facts)).await.is_ok() {
-            let storing = registry.propose(Command::SetEntrance { entrance: entrance.clone() });
+            let storing = cluster_store.propose(Command::SetEntrance { entrance: entrance.clone() });
             if let Err(error) = progress::attempt("store the addresses", storing).await {
                 tracing::warn!(%error, "this node's addresses for clients were not stored in the cluster store");
             }
@@ -86,7 +90,7 @@ pub(super) async fn publish_entrance(registry: RaftRegistry, entrance: Entrance,
 
 /// Asks the other nodes in turn, because a copy with this node's identity may keep cluster store updates from arriving here.
 async fn poll_other_nodes(
-    registry: &RaftRegistry,
+    cluster_store: &RaftStore,
     backhaul: &Backhaul,
     number: NodeNumber,
     own: SocketAddr,
@@ -94,7 +98,7 @@ async fn poll_other_nodes(
     let mut last = number;
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
-        let state = registry.state();
+        let state = cluster_store.state();
         let others = || state.nodes().map(|node| node.number).filter(|other| *other != number);
         let Some(next) = others().find(|other| *other > last).or_else(|| others().next()) else { continue };
         last = next;
@@ -109,13 +113,13 @@ async fn poll_other_nodes(
     }
 }
 
-async fn update_registry(
-    registry: &RaftRegistry,
+async fn update_cluster_store(
+    cluster_store: &RaftStore,
     backhaul: &Backhaul,
     number: NodeNumber,
     own: SocketAddr,
 ) -> SocketAddr {
-    let mut states = registry.watch();
+    let mut states = cluster_store.watch();
     // [`check_no_duplicate`] has just checked the address.
     let mut is_checked = true;
     loop {
@@ -127,7 +131,7 @@ async fn update_registry(
             {
                 return other_address;
             }
-            if let Err(error) = registry.propose(Command::MoveNode { number, backhaul: own }).await {
+            if let Err(error) = cluster_store.propose(Command::MoveNode { number, backhaul: own }).await {
                 tracing::warn!(%error, "this node's address was not stored in the cluster store");
             }
         }

@@ -3,12 +3,12 @@
 
 use std::time::Duration;
 
-use skein_cluster::SnapshotReader;
+use skein_cluster::ClusterViewReader;
 use skein_model::NodeNumber;
+use skein_model::cluster_view::ClusterView;
 use skein_model::facts::{ADDRESSES_LEVEL, Command, Facts};
-use skein_model::snapshot::Snapshot;
 use skein_progress as progress;
-use skein_storage::registry::RaftRegistry;
+use skein_storage::cluster_store::RaftStore;
 use tokio_util::sync::CancellationToken;
 
 /// The least time between two looks at all apps.
@@ -25,35 +25,36 @@ pub fn missing_wildcard(facts: &Facts) -> Option<Command> {
     is_missing.then_some(Command::AddWildcard { acme: true })
 }
 
-fn missing_names(snapshot: &Snapshot, facts: &Facts) -> Vec<Command> {
+fn missing_names(cluster_view: &ClusterView, facts: &Facts) -> Vec<Command> {
     if facts.level() < ADDRESSES_LEVEL || facts.restoring().is_some() {
         return Vec::new();
     }
-    let with_tls = snapshot.apps.values().filter(|view| view.ports().iter().any(|ports| ports.has_tls()));
+    let with_tls = cluster_view.apps.values().filter(|view| view.ports().iter().any(|ports| ports.has_tls()));
     let own_names = with_tls.filter_map(|view| facts.own_name_claim(view.app.id));
     missing_wildcard(facts).into_iter().chain(own_names).collect()
 }
 
 /// Adds the names whenever this node is the cluster store's leader, until cancelled.
 pub(super) async fn run(
-    registry: RaftRegistry,
+    cluster_store: RaftStore,
     own: NodeNumber,
-    reader: SnapshotReader,
+    reader: ClusterViewReader,
     cancel: CancellationToken,
 ) {
     let adding = async {
         let mut versions = reader.watch();
         loop {
             versions.mark_unchanged();
-            let commands = missing_names(&reader.load(), &registry.state());
+            let commands = missing_names(&reader.load(), &cluster_store.state());
             if commands.is_empty() {
                 progress::succeeded();
                 if versions.changed().await.is_err() {
                     return;
                 }
-            } else if registry.status().leader == Some(own) {
+            } else if cluster_store.status().leader == Some(own) {
                 for command in commands {
-                    if let Err(error) = progress::attempt("add a host name", registry.propose(command)).await
+                    if let Err(error) =
+                        progress::attempt("add a host name", cluster_store.propose(command)).await
                     {
                         tracing::warn!(%error, "a certificate can't be ordered yet");
                     }

@@ -15,7 +15,7 @@ use skein_model::policy::{Direction, NetworkPolicy, PacketFilter, Rule, RuleRef,
 use skein_model::sixpn::FlowAddresses;
 use skein_model::{AppId, MachineId, PolicyId};
 use skein_progress as progress;
-use skein_storage::registry::{RaftRegistry, Registry as _};
+use skein_storage::cluster_store::{ClusterStore as _, RaftStore};
 use skein_wireguard::{Filters, PacketRouter};
 use tokio_util::sync::CancellationToken;
 use ulid::Ulid;
@@ -23,7 +23,7 @@ use ulid::Ulid;
 /// The packet router as Machines use it: it has the filter of each Machine before the Machine has a packet.
 pub(super) struct FilteringRouter {
     router: PacketRouter,
-    registry: RaftRegistry,
+    cluster_store: RaftStore,
     applied: Mutex<Applied>,
 }
 
@@ -41,8 +41,8 @@ impl std::fmt::Debug for FilteringRouter {
 }
 
 impl FilteringRouter {
-    pub(super) fn new(router: PacketRouter, registry: RaftRegistry) -> Self {
-        Self { router, registry, applied: Mutex::default() }
+    pub(super) fn new(router: PacketRouter, cluster_store: RaftStore) -> Self {
+        Self { router, cluster_store, applied: Mutex::default() }
     }
 
     pub(super) fn has_members(&self) -> bool {
@@ -55,8 +55,8 @@ impl FilteringRouter {
     }
 
     /// Applies each change of the cluster store, until cancelled.
-    pub(super) async fn follow_registry(self: Arc<Self>, cancel: CancellationToken) {
-        let mut states = self.registry.watch();
+    pub(super) async fn follow_cluster_store(self: Arc<Self>, cancel: CancellationToken) {
+        let mut states = self.cluster_store.watch();
         loop {
             states.mark_unchanged();
             self.refresh();
@@ -69,7 +69,7 @@ impl FilteringRouter {
 
     fn apply(&self, applied: &mut Applied) {
         // The cluster store is read under the lock, so that older filters never replace newer ones.
-        let filters = filters(&applied.members, &self.registry.state());
+        let filters = filters(&applied.members, &self.cluster_store.state());
         if filters != applied.filters {
             self.router.set_filters(filters.clone());
             applied.filters = filters;
@@ -112,15 +112,15 @@ impl Router for FilteringRouter {
 }
 
 /// The packet filters of Machines. Machines that the same policies select share a filter.
-fn filters(members: &BTreeMap<MachineId, NetworkMember>, registry: &Facts) -> Filters {
+fn filters(members: &BTreeMap<MachineId, NetworkMember>, cluster_store: &Facts) -> Filters {
     let mut by_policies: HashMap<Vec<PolicyId>, Option<Arc<PacketFilter>>> = HashMap::new();
     let mut filter_of = |id: MachineId, member: &NetworkMember| {
         // The app was destroyed, or this node's cluster store is behind. Its policies are unknown, so nothing is allowed.
-        if registry.app(member.app).is_none() {
+        if cluster_store.app(member.app).is_none() {
             return PacketFilter::new([&closed_policy(member.app)]).map(Arc::new);
         }
         let selects = |policy: &&Arc<NetworkPolicy>| policy.selector.selects(id, &member.config.metadata);
-        let selected = registry.policies_of(member.app).filter(selects).map(|policy| &**policy);
+        let selected = cluster_store.policies_of(member.app).filter(selects).map(|policy| &**policy);
         let ids: Vec<PolicyId> = selected.clone().map(|policy| policy.id).collect();
         by_policies.entry(ids).or_insert_with(|| PacketFilter::new(selected).map(Arc::new)).clone()
     };
@@ -143,10 +143,10 @@ fn closed_policy(app: AppId) -> NetworkPolicy {
 }
 
 /// `denied`, the number of packets that each rule has denied.
-pub fn metrics(denied: Vec<((RuleRef, Direction), u64)>, registry: &Facts) -> Families {
-    let policies: BTreeMap<PolicyId, &NetworkPolicy> = registry
+pub fn metrics(denied: Vec<((RuleRef, Direction), u64)>, cluster_store: &Facts) -> Families {
+    let policies: BTreeMap<PolicyId, &NetworkPolicy> = cluster_store
         .apps()
-        .flat_map(|app| registry.policies_of(app.id))
+        .flat_map(|app| cluster_store.policies_of(app.id))
         .map(|policy| (policy.id, &**policy))
         .collect();
     let counts = denied.into_iter().filter_map(|((rule, direction), count)| {
@@ -156,7 +156,7 @@ pub fn metrics(denied: Vec<((RuleRef, Direction), u64)>, registry: &Facts) -> Fa
             Direction::Egress => "egress",
         };
         let labels = vec![
-            ("app", registry.app(policy.app)?.name.to_string()),
+            ("app", cluster_store.app(policy.app)?.name.to_string()),
             ("policy", policy.name.clone()),
             ("rule", rule.rule.to_string()),
             ("direction", direction.to_owned()),
@@ -181,16 +181,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn machine_of_an_app_that_the_registry_does_not_have_may_connect_to_nothing() {
+    fn machine_of_an_app_that_the_cluster_store_does_not_have_may_connect_to_nothing() {
         let org = OrgId(Ulid(1));
         let app = AppId(Ulid(1));
         let address = PrivateAddress { network: NetworkId(1), node: NodeNumber(1), number: 1 };
         let members =
             [(MachineId::from_bits(1), NetworkMember { app, address, config: Arc::default() })].into();
-        let mut registry = Facts::default();
+        let mut cluster_store = Facts::default();
         for direction in [Direction::Ingress, Direction::Egress] {
             assert!(
-                filters(&members, &registry)[&address]
+                filters(&members, &cluster_store)[&address]
                     .denies(direction, Some((Transport::Tcp, 443)))
                     .is_some()
             );
@@ -202,9 +202,9 @@ mod tests {
             Command::CreateApp { id: app, name: "till".parse().unwrap(), org, network },
         ];
         for (request, command) in (1..).zip(commands) {
-            registry.apply(&Proposal { request: Ulid(request), now_ms: 0, command }).0.unwrap();
+            cluster_store.apply(&Proposal { request: Ulid(request), now_ms: 0, command }).0.unwrap();
         }
-        assert!(filters(&members, &registry).is_empty());
+        assert!(filters(&members, &cluster_store).is_empty());
     }
 
     #[test]
@@ -231,12 +231,12 @@ mod tests {
             Command::PutPolicy { policy: policy(1) },
             Command::PutPolicy { policy: policy(2) },
         ];
-        let mut registry = Facts::default();
+        let mut cluster_store = Facts::default();
         for (request, command) in (1..).zip(commands) {
-            registry.apply(&Proposal { request: Ulid(request), now_ms: 0, command }).0.unwrap();
+            cluster_store.apply(&Proposal { request: Ulid(request), now_ms: 0, command }).0.unwrap();
         }
         let rule = |id| (RuleRef { policy: PolicyId(Ulid(id)), rule: 0 }, Direction::Egress);
-        let text = metrics(vec![(rule(1), 3), (rule(2), 4)], &registry).text();
+        let text = metrics(vec![(rule(1), 3), (rule(2), 4)], &cluster_store).text();
         let labels = "app=\"till\",policy=\"web\",rule=\"0\",direction=\"egress\"";
         for (id, count) in [(1, 3), (2, 4)] {
             let id = PolicyId(Ulid(id));

@@ -9,14 +9,14 @@ use anyhow::Context as _;
 use skein_clock as clock;
 use skein_cluster::identity::Identity;
 use skein_cluster::mesh::MeshSocket;
-use skein_cluster::{LinkTable, SnapshotReader};
+use skein_cluster::{ClusterViewReader, LinkTable};
 use skein_edge::Edge;
 use skein_model::NodeNumber;
+use skein_model::cluster_view::ClusterView;
 use skein_model::key::WireGuardEndpoint;
 use skein_model::sixpn::PrivateAddress;
-use skein_model::snapshot::Snapshot;
 use skein_progress as progress;
-use skein_storage::registry::RaftRegistry;
+use skein_storage::cluster_store::RaftStore;
 use skein_supervise::{SupervisorMessage, TaskGroup};
 use skein_wireguard::{Mesh, MeshSecret, NodePeer, PacketRouter, Peer};
 use tokio_util::sync::CancellationToken;
@@ -40,7 +40,7 @@ pub(super) struct PrivateNetwork {
     pub(super) endpoint: WireGuardEndpoint,
     own: NodeNumber,
     links: LinkTable,
-    registry: RaftRegistry,
+    cluster_store: RaftStore,
 }
 
 impl PrivateNetwork {
@@ -63,18 +63,18 @@ impl PrivateNetwork {
         let secret = MeshSecret::new(identity.wireguard_secret());
         let endpoint = WireGuardEndpoint { at, key: secret.public() };
         let own = identity.number();
-        let registry = outside.egress.registry.clone();
+        let cluster_store = outside.egress.cluster_store.clone();
         let supervisor = skein_supervise::spawn(clock::now, None).await?;
         let router = PacketRouter::new(own, Mesh::new(secret, socket), supervisor, Arc::new(outside));
-        let filtering = Arc::new(FilteringRouter::new(router.clone(), registry.clone()));
-        Ok(Self { router, filtering, endpoint, own, links, registry })
+        let filtering = Arc::new(FilteringRouter::new(router.clone(), cluster_store.clone()));
+        Ok(Self { router, filtering, endpoint, own, links, cluster_store })
     }
 
     /// Carries packets until the node shuts down.
     pub(super) async fn serve(
         self,
         root: &ractor::ActorRef<SupervisorMessage>,
-        reader: &SnapshotReader,
+        reader: &ClusterViewReader,
         edge: Edge,
     ) -> anyhow::Result<()> {
         let router = self.router.clone();
@@ -89,13 +89,13 @@ impl PrivateNetwork {
         .await?;
         let router = self.router.clone();
         let filtering = self.filtering;
-        let registry = self.registry;
+        let cluster_store = self.cluster_store;
         supervised_task::add(root, "network policies", move |cancel| {
-            let opening = open(router.clone(), Arc::clone(&filtering), registry.clone(), edge.clone());
+            let opening = open(router.clone(), Arc::clone(&filtering), cluster_store.clone(), edge.clone());
             let filtering = Arc::clone(&filtering);
             async move {
                 cancel.run_until_cancelled(progress::step("catch up with the cluster store", opening)).await;
-                filtering.follow_registry(cancel).await;
+                filtering.follow_cluster_store(cancel).await;
             }
         })
         .await?;
@@ -110,9 +110,9 @@ impl PrivateNetwork {
 
 /// Opens the router once it knows what the packets of Machines may reach. After a start, the cluster store can lack policies:
 /// those that were made while the node was unreachable, and those that it applied just before a crash.
-async fn open(router: PacketRouter, filtering: Arc<FilteringRouter>, registry: RaftRegistry, edge: Edge) {
+async fn open(router: PacketRouter, filtering: Arc<FilteringRouter>, cluster_store: RaftStore, edge: Edge) {
     let catching_up = async {
-        while let Err(error) = registry.catch_up().await {
+        while let Err(error) = cluster_store.catch_up().await {
             tracing::debug!(%error, "the packets of Machines wait for the cluster store");
             tokio::time::sleep(RETRY_INTERVAL).await;
         }
@@ -134,7 +134,7 @@ async fn update_peers(
     router: PacketRouter,
     own: NodeNumber,
     links: LinkTable,
-    reader: SnapshotReader,
+    reader: ClusterViewReader,
     cancel: CancellationToken,
 ) {
     let mut versions = reader.watch();
@@ -160,12 +160,12 @@ async fn update_peers(
 }
 
 /// The tunnel endpoints of the other nodes, and all WireGuard peers.
-fn tunnel_endpoints(snapshot: &Snapshot, own: NodeNumber) -> (Vec<NodePeer>, Vec<Peer>) {
-    let others = snapshot.nodes.iter().filter(|(number, _)| **number != own);
+fn tunnel_endpoints(cluster_view: &ClusterView, own: NodeNumber) -> (Vec<NodePeer>, Vec<Peer>) {
+    let others = cluster_view.nodes.iter().filter(|(number, _)| **number != own);
     let nodes = others.filter_map(|(number, node)| {
         Some(NodePeer { number: *number, name: node.record.name.clone(), endpoint: node.record.wireguard? })
     });
-    let peers = snapshot.registry.peers().map(|peer| {
+    let peers = cluster_view.cluster_store.peers().map(|peer| {
         let address = PrivateAddress { network: peer.network, node: peer.node, number: peer.number };
         Peer { address, key: peer.key }
     });

@@ -10,7 +10,7 @@ use skein_model::NodeNumber;
 use skein_model::facts::{Facts, LARGE_CLUSTER};
 use skein_model::key::NodeRecord;
 use skein_progress as progress;
-use skein_storage::registry::{RaftRegistry, Registry as _};
+use skein_storage::cluster_store::{ClusterStore as _, RaftStore};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -55,14 +55,14 @@ pub(super) fn apply_nodes(
 
 /// Follows the cluster store's nodes, and their deaths, until cancelled.
 pub(super) async fn nodes(
-    registry: RaftRegistry,
+    cluster_store: RaftStore,
     own: NodeNumber,
     backhaul: Backhaul,
     links: Arc<LinkRules>,
     gossip: Gossip,
     cancel: CancellationToken,
 ) {
-    let mut states = registry.watch();
+    let mut states = cluster_store.watch();
     let mut members = gossip.members();
     states.mark_changed();
     loop {

@@ -6,12 +6,12 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use skein_cluster::SnapshotReader;
+use skein_cluster::ClusterViewReader;
 use skein_cluster::startup::{self, StartupPeers};
 use skein_edge::Edge;
+use skein_model::cluster_view::{AppView, ClusterView};
 use skein_model::facts::{AddressKind, MAX_PUBLIC_PORTS};
 use skein_model::service::PublicPort;
-use skein_model::snapshot::{AppView, Snapshot};
 use skein_model::{AppName, NodeNumber, OrgId};
 use skein_progress as progress;
 use tokio::time::Instant;
@@ -30,7 +30,7 @@ const STARTUP_TIMEOUT: Duration = Duration::from_secs(10);
 /// [`STARTUP_TIMEOUT`] at the latest.
 pub(super) async fn accept_clients_after_startup(
     own: NodeNumber,
-    reader: SnapshotReader,
+    reader: ClusterViewReader,
     peers: Arc<dyn StartupPeers>,
     edge: Edge,
 ) {
@@ -52,7 +52,7 @@ pub(super) async fn listen(
     bind: IpAddr,
     config: Arc<NodeConfig>,
     edge: Edge,
-    reader: SnapshotReader,
+    reader: ClusterViewReader,
     cancel: CancellationToken,
 ) {
     let mut versions = reader.watch();
@@ -64,20 +64,20 @@ pub(super) async fn listen(
         }
         versions.mark_unchanged();
         let mut problems = BTreeSet::new();
-        let snapshot = reader.load();
+        let cluster_view = reader.load();
         let mut server = Server { bind, allowed: &config.app_ports, kept: &kept, shared: Vec::new() };
-        if snapshot.apps.keys().any(|app| snapshot.registry.claim_of(*app).is_some()) {
+        if cluster_view.apps.keys().any(|app| cluster_view.cluster_store.claim_of(*app).is_some()) {
             // A server that loses its IPv6 route keeps the ports of its IPv4 address.
-            for shared in SharedAddress::all(&snapshot.registry, own, bind) {
+            for shared in SharedAddress::all(&cluster_view.cluster_store, own, bind) {
                 match shared {
                     Ok(shared) => server.shared.push(shared),
                     Err(error) => _ = problems.insert(Problem::NoRoute(error.to_string())),
                 }
             }
         }
-        let tcp = server.tcp_listeners(&snapshot, &mut problems);
-        let udp = server.ports_to_open(&snapshot, true, &mut problems);
-        drop(snapshot);
+        let tcp = server.tcp_listeners(&cluster_view, &mut problems);
+        let udp = server.ports_to_open(&cluster_view, true, &mut problems);
+        drop(cluster_view);
         for address in edge.retain_listeners(|address| tcp.contains(&address)).await {
             tracing::info!(%address, "a public TCP port is closed");
         }
@@ -151,11 +151,15 @@ impl Server<'_> {
         shared.map_or(public, |shared| shared.local(PublicPort::Udp(public.port())))
     }
 
-    fn tcp_listeners(&self, snapshot: &Snapshot, problems: &mut BTreeSet<Problem>) -> BTreeSet<SocketAddr> {
-        let mut wanted = self.ports_to_open(snapshot, false, problems);
+    fn tcp_listeners(
+        &self,
+        cluster_view: &ClusterView,
+        problems: &mut BTreeSet<Problem>,
+    ) -> BTreeSet<SocketAddr> {
+        let mut wanted = self.ports_to_open(cluster_view, false, problems);
         let at_bind = |port| SocketAddr::new(self.bind, port);
         // A certificate authority connects to these ports also for an app that has only others.
-        if snapshot.registry.hostnames().any(|hostname| hostname.acme) {
+        if cluster_view.cluster_store.hostnames().any(|hostname| hostname.acme) {
             wanted
                 .extend([80, 443].into_iter().filter(|port| self.allowed.allows(*port, false)).map(at_bind));
         }
@@ -168,11 +172,11 @@ impl Server<'_> {
     /// The ports of one protocol that apps have and may have: for TCP with local addresses, and for UDP with public ones.
     fn ports_to_open(
         &self,
-        snapshot: &Snapshot,
+        cluster_view: &ClusterView,
         is_udp: bool,
         problems: &mut BTreeSet<Problem>,
     ) -> BTreeSet<SocketAddr> {
-        let facts = &snapshot.registry;
+        let facts = &cluster_view.cluster_store;
         let mut dedicated = BTreeMap::<_, BTreeSet<_>>::new();
         for address in facts.addresses() {
             if address.kind != AddressKind::SharedV4 && facts.is_reachable(address.ip) {
@@ -181,11 +185,11 @@ impl Server<'_> {
         }
         let mut by_org = PortsByOrg::new();
         let mut tenants = BTreeMap::new();
-        for view in snapshot.apps.values() {
+        for view in cluster_view.apps.values() {
             let org = view.app.org;
             let is_tenant = *tenants.entry(org).or_insert_with(|| facts.is_tenant(org));
             let own = dedicated.remove(&view.app.id).unwrap_or_default();
-            let ports = self.ports_of_app(snapshot, view, &own, is_udp, problems);
+            let ports = self.ports_of_app(cluster_view, view, &own, is_udp, problems);
             let (allowed, refused): (Vec<_>, _) =
                 ports.into_iter().partition(|(port, _)| self.allowed.allows(*port, is_tenant));
             problems
@@ -207,13 +211,13 @@ impl Server<'_> {
     /// `own` are the addresses at which the app has all its ports.
     fn ports_of_app(
         &self,
-        snapshot: &Snapshot,
+        cluster_view: &ClusterView,
         view: &AppView,
         own: &BTreeSet<IpAddr>,
         is_udp: bool,
         problems: &mut BTreeSet<Problem>,
     ) -> Vec<(u16, IpAddr)> {
-        let facts = &snapshot.registry;
+        let facts = &cluster_view.cluster_store;
         let mut ports = Vec::new();
         if own.is_empty() && !facts.uses_shared(view.app.id) {
             return ports;

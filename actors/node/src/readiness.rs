@@ -8,7 +8,7 @@ use skein_edge::Edge;
 use skein_model::NodeNumber;
 use skein_model::edges::Unready;
 use skein_model::key::NodeRecord;
-use skein_storage::registry::{Outdated, RaftRegistry};
+use skein_storage::cluster_store::{Outdated, RaftStore};
 use tokio::sync::watch;
 
 use crate::edge_state::EdgeState;
@@ -16,7 +16,7 @@ use crate::edge_state::EdgeState;
 #[derive(Clone)]
 pub(crate) struct Readiness {
     pub(crate) number: NodeNumber,
-    pub(crate) registry: RaftRegistry,
+    pub(crate) cluster_store: RaftStore,
     pub(crate) edge: Edge,
     pub(crate) edges: EdgeState,
     pub(crate) record: watch::Sender<NodeRecord>,
@@ -28,10 +28,10 @@ impl Readiness {
     /// cut off as well.
     pub(crate) fn unready(&self) -> Option<Unready> {
         let is_untrusted =
-            matches!(self.registry.outdated(), Some(Outdated::Restored | Outdated::Diverged(_)));
+            matches!(self.cluster_store.outdated(), Some(Outdated::Restored | Outdated::Diverged(_)));
         let reasons = [
             (!self.edge.accepts_clients(), Unready::Starting),
-            (is_untrusted || self.registry.state().node(self.number).is_none(), Unready::Registry),
+            (is_untrusted || self.cluster_store.state().node(self.number).is_none(), Unready::Registry),
             (self.record.borrow().draining || self.edges.leaving.borrow().is_some(), Unready::Draining),
             (self.publish_status.is_stale(clock::monotonic_ms()), Unready::Stale),
         ];

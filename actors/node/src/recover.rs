@@ -8,10 +8,10 @@ use anyhow::{Context as _, bail, ensure};
 use skein_cluster::identity::Identity;
 use skein_model::NodeName;
 use skein_model::facts::Command;
-use skein_storage::registry::Recovery;
+use skein_storage::cluster_store::Recovery;
 use skein_storage::store::{Store, StoreError};
 
-use super::bootstrap::{MACHINES, REGISTRY};
+use super::bootstrap::{CLUSTER_STORE, MACHINES};
 use super::{OPERATOR_TOKEN, files, operator_token};
 
 /// The missing or damaged Machine store of a stopped node. Its `Display` output explains the consequences of giving the
@@ -82,9 +82,9 @@ pub fn request_operator_token(data_dir: &Path) -> anyhow::Result<PathBuf> {
 }
 
 /// Opens the cluster store of a node that does not run, and returns it with the node's name.
-async fn open_registry(data_dir: &Path) -> anyhow::Result<(NodeName, Recovery)> {
+async fn open_cluster_store(data_dir: &Path) -> anyhow::Result<(NodeName, Recovery)> {
     let identity = identity(data_dir)?;
-    Ok((identity.name().clone(), Recovery::open(&data_dir.join(REGISTRY), identity.number()).await?))
+    Ok((identity.name().clone(), Recovery::open(&data_dir.join(CLUSTER_STORE), identity.number()).await?))
 }
 
 /// The cluster store of a stopped node that is an older copy. Its `Display` output explains the consequences of accepting it.
@@ -92,7 +92,7 @@ async fn open_registry(data_dir: &Path) -> anyhow::Result<(NodeName, Recovery)> 
 pub struct RestoredCopy {
     name: NodeName,
     missing: u64,
-    registry: Recovery,
+    cluster_store: Recovery,
 }
 
 impl fmt::Display for RestoredCopy {
@@ -113,27 +113,27 @@ impl RestoredCopy {
     /// # Errors
     /// When there is no node, the node runs, or its cluster store lacks nothing.
     pub async fn open(data_dir: &Path) -> anyhow::Result<Self> {
-        let (name, registry) = open_registry(data_dir).await?;
-        let missing = registry.missing_entries();
+        let (name, cluster_store) = open_cluster_store(data_dir).await?;
+        let missing = cluster_store.missing_entries();
         let missing = missing
             .with_context(|| format!("the cluster store of {name} is no older copy; start the node"))?;
-        Ok(Self { name, missing, registry })
+        Ok(Self { name, missing, cluster_store })
     }
 
     /// Lets the node go on with the copy.
     pub async fn accept(self) -> anyhow::Result<()> {
-        Ok(self.registry.accept_copy().await?)
+        Ok(self.cluster_store.accept_copy().await?)
     }
 }
 
 /// The cluster store of a stopped node that is to be replaced by the leader's. Its `Display` output explains the consequences.
 #[derive(Debug)]
-pub struct DivergedRegistry {
+pub struct DivergedClusterStore {
     name: NodeName,
-    registry: Recovery,
+    cluster_store: Recovery,
 }
 
-impl fmt::Display for DivergedRegistry {
+impl fmt::Display for DivergedClusterStore {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
@@ -144,23 +144,23 @@ impl fmt::Display for DivergedRegistry {
     }
 }
 
-impl DivergedRegistry {
+impl DivergedClusterStore {
     /// Opens the files of a node that does not run.
     ///
     /// # Errors
     /// When there is no node, the node runs, or no other node can lead.
     pub async fn open(data_dir: &Path) -> anyhow::Result<Self> {
-        let (name, registry) = open_registry(data_dir).await?;
+        let (name, cluster_store) = open_cluster_store(data_dir).await?;
         ensure!(
-            !registry.other_voters().is_empty(),
+            !cluster_store.other_voters().is_empty(),
             "{name} is the cluster store's only voter, so no leader could send it the cluster store"
         );
-        Ok(Self { name, registry })
+        Ok(Self { name, cluster_store })
     }
 
     /// Empties the cluster store.
     pub async fn discard(self) -> anyhow::Result<()> {
-        Ok(self.registry.discard().await?)
+        Ok(self.cluster_store.discard().await?)
     }
 }
 
@@ -169,15 +169,15 @@ impl DivergedRegistry {
 pub struct Survivor {
     data_dir: PathBuf,
     name: NodeName,
-    registry: Recovery,
+    cluster_store: Recovery,
 }
 
 impl fmt::Display for Survivor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { name, registry, .. } = self;
-        let (term, index) = self.registry.last_entry();
-        let name_of = |number| registry.state().node_label(number).to_string();
-        let lost: Vec<String> = registry.other_voters().into_iter().map(name_of).collect();
+        let Self { name, cluster_store, .. } = self;
+        let (term, index) = self.cluster_store.last_entry();
+        let name_of = |number| cluster_store.state().node_label(number).to_string();
+        let lost: Vec<String> = cluster_store.other_voters().into_iter().map(name_of).collect();
         write!(
             f,
             "{name} becomes the cluster store's only voter. These nodes are removed for good with their Machines and volumes, even if \
@@ -195,12 +195,12 @@ impl Survivor {
     /// # Errors
     /// When there is no node, the node runs, or it is the cluster store's only voter already.
     pub async fn open(data_dir: &Path) -> anyhow::Result<Self> {
-        let (name, registry) = open_registry(data_dir).await?;
+        let (name, cluster_store) = open_cluster_store(data_dir).await?;
         ensure!(
-            !registry.other_voters().is_empty(),
+            !cluster_store.other_voters().is_empty(),
             "{name} is the cluster store's only voter already; start it"
         );
-        Ok(Self { data_dir: data_dir.to_owned(), name, registry })
+        Ok(Self { data_dir: data_dir.to_owned(), name, cluster_store })
     }
 
     pub fn name(&self) -> &NodeName {
@@ -213,9 +213,9 @@ impl Survivor {
         let (text, token) = operator_token::generate();
         let path = self.data_dir.join(OPERATOR_TOKEN);
         files::write_bytes(&path, text.to_string().as_bytes())?;
-        let lost = self.registry.other_voters().into_iter().map(|number| Command::RemoveNode { number });
+        let lost = self.cluster_store.other_voters().into_iter().map(|number| Command::RemoveNode { number });
         let commands = lost.chain([Command::CreateToken { token }]).collect();
-        self.registry.become_only_voter(commands).await?;
+        self.cluster_store.become_only_voter(commands).await?;
         Ok(path)
     }
 }

@@ -10,7 +10,7 @@ use anyhow::bail;
 use nix::fcntl::posix_fallocate;
 use skein_storage::database::{MIN_FREE_SPACE, free_space, reserve_file};
 
-use super::bootstrap::{MACHINES, REGISTRY};
+use super::bootstrap::{CLUSTER_STORE, MACHINES};
 
 /// The size of the reserve in bytes: twice the free space below which a disk counts as full.
 const RESERVE_BYTES: i64 = 2 * MIN_FREE_SPACE as i64;
@@ -22,7 +22,7 @@ const MIN_FREE_BYTES: u64 = 8 << 20;
 /// Fails if a new node does not have enough disk space. A node that already has files can start on a full disk.
 pub(super) fn check_space_for_new_node(data_dir: &Path) -> anyhow::Result<()> {
     let free = free_space(data_dir)?;
-    let is_new = !["identity", REGISTRY, MACHINES].iter().any(|name| data_dir.join(name).exists());
+    let is_new = !["identity", CLUSTER_STORE, MACHINES].iter().any(|name| data_dir.join(name).exists());
     if free < NEW_NODE_BYTES && is_new {
         bail!(
             "the disk is full: {} KiB are free for {}, and a new node needs {} KiB; make room, or choose another `data_dir`",

@@ -20,12 +20,12 @@ mod shutdown;
 mod sockets;
 
 use anyhow::Context as _;
-use skein_cluster::published_snapshot;
+use skein_cluster::published_view;
 use skein_descriptors as descriptors;
 use skein_events::EventKind;
 use skein_model::build::Build;
-use skein_model::snapshot::Snapshot;
-use skein_storage::registry::Registry as _;
+use skein_model::cluster_view::ClusterView;
+use skein_storage::cluster_store::ClusterStore as _;
 use skein_supervise::TaskGroup;
 use skein_telemetry::Telemetry;
 use tokio::runtime::{Builder, Runtime};
@@ -93,7 +93,7 @@ impl Node {
         let is_new = found.fresh;
         let cluster = Cluster::join(&prepared, found, backhaul).await?;
         let name = cluster.identity.name();
-        let events = Events::start(name.clone(), cluster.registry.watch(), exporter, &prepared.data_dir);
+        let events = Events::start(name.clone(), cluster.cluster_store.watch(), exporter, &prepared.data_dir);
         let news = if is_new { "has joined the cluster" } else { "has started" };
         skein_events::emit(skein_events::event(EventKind::NodeChange, format!("{name} {news}")));
         files::write(&prepared.data_dir.join("ports.json"), &ports)?;
@@ -101,7 +101,7 @@ impl Node {
         // Until here a signal ends the process at once, also while a join waits for other nodes. From here on the node has
         // Machines and clients, so it finishes its start and then shuts down in order.
         let signals = Signals::listen().context("listen for signals")?;
-        let (publisher, reader) = published_snapshot::channel(Snapshot::default());
+        let (publisher, reader) = published_view::channel(ClusterView::default());
         let tasks = TaskGroup::new();
         let socks_port = socks.local_addr()?.port();
         let cgroups = services::control_groups(&prepared.config);

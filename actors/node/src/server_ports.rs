@@ -14,7 +14,7 @@ use crate::config::NodeConfig;
 use crate::handle::NodeHandle;
 use crate::outside_address;
 
-const SSH_FOLDER: &str = "/etc/ssh";
+const SSH_DIRECTORY: &str = "/etc/ssh";
 const SSH_PORT: u16 = 22;
 
 /// Why a server does not open a port for an app.
@@ -55,7 +55,9 @@ impl KeptPorts {
         for dns in config.dns.public_bind.into_iter().chain([config.dns.bind]) {
             kept.extend([tcp(dns), udp(dns)].map(|port| (port, "the name server")));
         }
-        kept.extend(ssh_ports(Path::new(SSH_FOLDER)).into_iter().map(|port| (PublicPort::Tcp(port), "SSH")));
+        kept.extend(
+            ssh_ports(Path::new(SSH_DIRECTORY)).into_iter().map(|port| (PublicPort::Tcp(port), "SSH")),
+        );
         Self(kept)
     }
 
@@ -66,9 +68,12 @@ impl KeptPorts {
 
 /// Port 22, and those in the configuration of sshd. A server may have none, or one that only root reads; a port of a
 /// running sshd is then still found to be in use.
-fn ssh_ports(folder: &Path) -> BTreeSet<u16> {
-    let parts =
-        fs::read_dir(folder.join("sshd_config.d")).into_iter().flatten().flatten().map(|entry| entry.path());
+fn ssh_ports(directory: &Path) -> BTreeSet<u16> {
+    let parts = fs::read_dir(directory.join("sshd_config.d"))
+        .into_iter()
+        .flatten()
+        .flatten()
+        .map(|entry| entry.path());
     let port_of = |line: &str| {
         let mut words = line.split([' ', '\t', '=', '"']).filter(|word| !word.is_empty());
         match words.next()?.to_ascii_lowercase().as_str() {
@@ -78,7 +83,7 @@ fn ssh_ports(folder: &Path) -> BTreeSet<u16> {
         }
     };
     let mut ports = BTreeSet::from([SSH_PORT]);
-    for bytes in parts.chain([folder.join("sshd_config")]).flat_map(fs::read) {
+    for bytes in parts.chain([directory.join("sshd_config")]).flat_map(fs::read) {
         ports.extend(String::from_utf8_lossy(&bytes).lines().filter_map(port_of));
     }
     ports
@@ -159,7 +164,7 @@ impl NodeHandle {
 
     async fn try_port(&self, port: PublicPort, bind: IpAddr, is_claimed: bool) -> io::Result<()> {
         if is_claimed {
-            for shared in SharedAddress::all(&self.registry.state(), self.number, bind) {
+            for shared in SharedAddress::all(&self.cluster_store.state(), self.number, bind) {
                 let shared = shared?;
                 match port {
                     PublicPort::Tcp(_) => self.edge.try_listen(shared.local(port)).await?,
@@ -189,12 +194,13 @@ mod tests {
 
     #[test]
     fn ports_of_sshd_are_found_in_all_its_files() {
-        let folder = tempfile::tempdir().unwrap();
-        assert_eq!(ssh_ports(folder.path()), [22].into());
-        fs::create_dir(folder.path().join("sshd_config.d")).unwrap();
-        fs::write(folder.path().join("sshd_config"), "#Port 1\r\n\tport=2200\r\nListenAddress ::1\n")
+        let directory = tempfile::tempdir().unwrap();
+        assert_eq!(ssh_ports(directory.path()), [22].into());
+        fs::create_dir(directory.path().join("sshd_config.d")).unwrap();
+        fs::write(directory.path().join("sshd_config"), "#Port 1\r\n\tport=2200\r\nListenAddress ::1\n")
             .unwrap();
-        fs::write(folder.path().join("sshd_config.d/own.conf"), "ListenAddress [::]:2201 # office").unwrap();
-        assert_eq!(ssh_ports(folder.path()), [22, 2200, 2201].into());
+        fs::write(directory.path().join("sshd_config.d/own.conf"), "ListenAddress [::]:2201 # office")
+            .unwrap();
+        assert_eq!(ssh_ports(directory.path()), [22, 2200, 2201].into());
     }
 }

@@ -10,7 +10,7 @@ use std::time::Duration;
 use fast_socks5::server::{Socks5ServerProtocol, SocksServerError};
 use fast_socks5::util::target_addr::TargetAddr;
 use fast_socks5::{ReplyError, Socks5Command};
-use skein_cluster::SnapshotReader;
+use skein_cluster::ClusterViewReader;
 use skein_cluster::identity::DataKey;
 use skein_descriptors::{DescriptorShortage, DescriptorUse, Holder, Share};
 use skein_dns::{Dns, DnsClient, QueryType};
@@ -50,7 +50,7 @@ impl SocksSecrets {
 #[derive(Debug, Clone)]
 pub(super) struct Socks {
     pub(super) secrets: SocksSecrets,
-    pub(super) reader: SnapshotReader,
+    pub(super) reader: ClusterViewReader,
     pub(super) dns: Dns,
     pub(super) router: PacketRouter,
 }
@@ -130,9 +130,9 @@ impl Socks {
     }
 
     fn private_address(&self, id: MachineId) -> Option<PrivateAddress> {
-        let snapshot = self.reader.load();
-        let machine = snapshot.machine(id)?;
-        let app = snapshot.registry.app(machine.record.app)?;
+        let cluster_view = self.reader.load();
+        let machine = cluster_view.machine(id)?;
+        let app = cluster_view.cluster_store.app(machine.record.app)?;
         Some(PrivateAddress { network: app.network, node: machine.node, number: machine.record.number })
     }
 

@@ -58,7 +58,7 @@ impl NodeHandle {
         to: NodeNumber,
         terminal: OpenTerminal,
     ) -> Result<FrameStream, TerminalRefusal> {
-        let name = self.registry.state().node_label(to).to_string();
+        let name = self.cluster_store.state().node_label(to).to_string();
         let no_answer = |reason: &str| TerminalRefusal {
             status: 503,
             error: format!("{name} does not answer: {reason}; see `skein status`"),
@@ -68,7 +68,7 @@ impl NodeHandle {
         let answer = match tokio::time::timeout(OPEN_TIMEOUT, stream.recv.next()).await {
             Ok(Ok(Some(Frame::Answer(Ok(answer))))) => answer,
             Ok(Err(error)) if error.is_unknown_frame() => {
-                let name = self.registry.state().node_label(stream.peer);
+                let name = self.cluster_store.state().node_label(stream.peer);
                 let error = format!(
                     "{name} runs an older version, which opens terminals only for clients of its own API; upgrade it"
                 );

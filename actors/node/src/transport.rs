@@ -12,7 +12,7 @@ use skein_cluster::startup::StartupPeers;
 use skein_machine::Machines;
 use skein_model::wire::{NodeVersions, Query};
 use skein_model::{ConfigHash, NodeNumber, codec};
-use skein_storage::registry::RaftTransport;
+use skein_storage::cluster_store::RaftTransport;
 use tokio::time::Instant;
 
 /// The backhaul, as gossip, the cluster store and barriers use it.
@@ -34,7 +34,7 @@ impl RaftTransport for BackhaulTransport {
     ) -> BoxFuture<'static, Result<Bytes, String>> {
         let backhaul = self.0.clone();
         Box::pin(async move {
-            let query = Query::Registry(message.into());
+            let query = Query::ClusterStore(message.into());
             backhaul.ask(to, query, timeout).await.map_err(|error| error.to_string())
         })
     }

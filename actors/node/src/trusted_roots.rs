@@ -11,7 +11,7 @@ use skein_cluster::certificates::root_pem;
 use skein_model::facts::Facts;
 
 /// The directory of the socket and the certificates, as Machines see it.
-const FOLDER_IN_MACHINE: &str = "/.fly/node";
+const DIRECTORY_IN_MACHINE: &str = "/.fly/node";
 /// The roots of the cluster's CAs.
 const OWN_ROOTS: &str = "ca.pem";
 /// The roots that this host trusts, and those of the cluster.
@@ -21,20 +21,20 @@ const ALL_ROOTS: &str = "ca-bundle.pem";
 #[derive(Debug, Clone)]
 pub(super) struct TrustedRoots {
     /// The directory of the files that Machines share by hard links.
-    folder: PathBuf,
+    directory: PathBuf,
     /// The certificates that this host trusts, as PEM; empty if it has no such file.
     system: Vec<u8>,
 }
 
 impl TrustedRoots {
-    /// Reads the certificates of this host. `folder` has to exist when [`Self::link`] is called.
-    pub(super) fn new(folder: PathBuf) -> Self {
+    /// Reads the certificates of this host. `directory` has to exist when [`Self::link`] is called.
+    pub(super) fn new(directory: PathBuf) -> Self {
         let file = openssl_probe::probe().cert_file;
         let system = file.as_ref().and_then(|file| {
             let read = std::fs::read(file);
             read.inspect_err(|error| tracing::warn!(file = %file.display(), %error, "the trusted certificates of this host can't be read")).ok()
         });
-        Self { folder, system: system.unwrap_or_default() }
+        Self { directory, system: system.unwrap_or_default() }
     }
 
     /// Puts the files into a Machine's directory, and returns the environment variables that name them.
@@ -49,7 +49,7 @@ impl TrustedRoots {
             // OpenSSL with curl and Python's `ssl`, and Python's `requests`, replace their certificates by these.
             (ALL_ROOTS, &all, &["SSL_CERT_FILE", "REQUESTS_CA_BUNDLE"]),
         ] {
-            let shared = self.folder.join(name);
+            let shared = self.directory.join(name);
             let link = machine.join(name);
             if std::fs::read(&shared).is_ok_and(|current| current == pem) {
                 remove(&link)?;
@@ -64,7 +64,7 @@ impl TrustedRoots {
             // Without the certificates of this host, programs could verify no public server.
             if name == OWN_ROOTS || !self.system.is_empty() {
                 for variable in variable_names {
-                    variables.insert((*variable).to_owned(), format!("{FOLDER_IN_MACHINE}/{name}"));
+                    variables.insert((*variable).to_owned(), format!("{DIRECTORY_IN_MACHINE}/{name}"));
                 }
             }
         }
@@ -87,11 +87,11 @@ mod tests {
     fn machines_share_the_files_until_the_roots_change() {
         let dir = tempfile::tempdir().unwrap();
         let machine = |name: &str| {
-            let folder = dir.path().join(name);
-            std::fs::create_dir(&folder).unwrap();
-            folder
+            let directory = dir.path().join(name);
+            std::fs::create_dir(&directory).unwrap();
+            directory
         };
-        let mut roots = TrustedRoots { folder: dir.path().to_owned(), system: b"system\n".to_vec() };
+        let mut roots = TrustedRoots { directory: dir.path().to_owned(), system: b"system\n".to_vec() };
         let first = machine("1");
         let second = machine("2");
         let third = machine("3");
@@ -100,7 +100,7 @@ mod tests {
         assert_eq!(variables["NODE_EXTRA_CA_CERTS"], "/.fly/node/ca.pem");
         roots.link(&Facts::default(), &second).unwrap();
         roots.link(&Facts::default(), &second).unwrap();
-        let read = |folder: &Path| std::fs::read_to_string(folder.join(ALL_ROOTS)).unwrap();
+        let read = |directory: &Path| std::fs::read_to_string(directory.join(ALL_ROOTS)).unwrap();
         roots.system = Vec::new();
         let variables = roots.link(&Facts::default(), &third).unwrap();
         assert!(!variables.contains_key("SSL_CERT_FILE"), "it would hide the program's own roots");

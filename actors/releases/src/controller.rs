@@ -74,7 +74,7 @@ pub async fn run(host: impl Host) {
                 machines,
             );
             controller.start(std::mem::take(&mut decision.actions), facts, has_caught_up);
-            is_due = decision.has_timers || !controller.work.is_empty() || !local_status.trusts_registry;
+            is_due = decision.has_timers || !controller.work.is_empty() || !local_status.trusts_cluster_store;
         }
         let next_check = async {
             if !is_due {

@@ -36,7 +36,7 @@ pub async fn run(host: impl Host) {
             }
             !task.is_finished()
         });
-        if host.local_status().trusts_registry {
+        if host.local_status().trusts_cluster_store {
             for release in &own {
                 let driving = || progress::inherit(drive(host.clone(), Arc::clone(release)));
                 driven.entry((release.app, release.number)).or_insert_with(|| tasks.spawn(driving()));

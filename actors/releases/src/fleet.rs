@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use skein_api_types::releases::GroupMount;
+use skein_model::cluster_view::ClusterView;
 use skein_model::facts::{Command, Deferred, Facts};
 use skein_model::machine::{MachineConfig, MachineJson};
-use skein_model::snapshot::Snapshot;
 use skein_model::{AppId, MachineId, NodeName, NodeNumber, VolumeId};
 use tokio::sync::watch;
 
@@ -98,9 +98,9 @@ pub trait Fleet: Clone + Send + Sync + 'static {
 #[derive(Debug, Clone, Default)]
 pub struct LocalStatus {
     pub now_ms: u64,
-    pub snapshot: Arc<Snapshot>,
+    pub cluster_view: Arc<ClusterView>,
     pub is_leader: bool,
-    pub trusts_registry: bool,
+    pub trusts_cluster_store: bool,
     /// Whether it has just heard of the cluster store's leader. A node that is cut off takes all others for dead.
     pub is_connected: bool,
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use skein_api_types::machines::UNREACHABLE;
 use skein_api_types::releases::{Assignment, Condition, Group, Process, Target};
 use skein_model::machine::{
-    EXTERNAL_KEY, FOLDER_KEY, MachineConfig, MachineJson, MachineMount, MachineState, PROCESS_GROUP_KEY,
+    DIRECTORY_KEY, EXTERNAL_KEY, MachineConfig, MachineJson, MachineMount, MachineState, PROCESS_GROUP_KEY,
     RELEASE_KEY, ROLE_KEY,
 };
 
@@ -81,7 +81,7 @@ pub fn is_deployed(machine: &MachineJson) -> bool {
 
 /// Whether a configuration has what only the operator may choose.
 pub(crate) fn is_privileged(config: &MachineConfig) -> bool {
-    [FOLDER_KEY, EXTERNAL_KEY].iter().any(|key| config.metadata.contains_key(*key))
+    [DIRECTORY_KEY, EXTERNAL_KEY].iter().any(|key| config.metadata.contains_key(*key))
 }
 
 /// Whether a further Machine can serve in the place of one of the group. An external server is the same for all.

@@ -52,7 +52,7 @@ impl<'a> Planner<'a> {
             vec![verify, canaries, end_canaries, create, Stage::from_iter(opens.then_some(Step::Open))];
         stages.extend(updates);
         if let Some(before) = &self.target.restart {
-            stages.extend(restart::forward(before, self.inventory, |seen| self.deputy_for_restart(seen)));
+            stages.extend(restart::forward(before, self.inventory, |seen| self.surge_for_restart(seen)));
         }
         stages.retain(|stage| !stage.is_empty());
         let surplus = self.target.before().iter().filter(|machine| {
@@ -108,7 +108,7 @@ impl<'a> Planner<'a> {
         let reachable: Vec<_> = outdated.iter().filter(|(_, seen)| seen.is_reachable).collect();
         match reachable[..] {
             [(wanted, seen)] if self.may_double(wanted) && self.serves_alone(seen) => {
-                phases.create.push(self.deputy(wanted));
+                phases.create.push(self.surge(wanted));
                 phases.opens = true;
             }
             [(wanted, _), ..]
@@ -146,7 +146,7 @@ impl<'a> Planner<'a> {
             && self.sources.of(machine).is_some_and(|source| can_double(source.group))
     }
 
-    fn deputy(self, machine: &Assignment) -> Step {
+    fn surge(self, machine: &Assignment) -> Step {
         let existing =
             self.inventory.machines.iter().find(|ObservedMachine { actual, role, is_reachable, .. }| {
                 *role == Role::Surge
@@ -158,12 +158,12 @@ impl<'a> Planner<'a> {
     }
 
     /// An organization may restart a Machine of the operator's, but not make another.
-    fn deputy_for_restart(self, seen: &ObservedMachine) -> Option<Step> {
+    fn surge_for_restart(self, seen: &ObservedMachine) -> Option<Step> {
         let wanted = find(self.target.wanted(), seen.actual.id)?;
         let source = self.sources.of(wanted).filter(|source| source.version == seen.actual.version)?;
         let is_allowed = source.by_operator || !is_privileged(&source.group.config);
         (is_allowed && wanted.volumes.is_empty() && self.may_double(wanted) && self.serves_alone(seen))
-            .then(|| self.deputy(wanted))
+            .then(|| self.surge(wanted))
     }
 
     fn remove_all(self, role: Role, earlier: &[Step]) -> Stage {

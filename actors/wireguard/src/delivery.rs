@@ -100,7 +100,7 @@ impl Delivery {
     fn send_to_peer(&self, to: PrivateAddress, bytes: &[u8]) -> Outcome {
         let Some(node) = self.peers.node_of(to) else { return Outcome::Absent };
         if node == self.here {
-            return self.mesh.send(TunnelRemote::UserComputer(to.number), bytes);
+            return self.mesh.send(TunnelRemote::Laptop(to.number), bytes);
         }
         self.send(node, bytes)
     }

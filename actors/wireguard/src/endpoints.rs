@@ -35,27 +35,27 @@ pub enum TunnelRemote {
     /// Another node.
     Node(NodeNumber),
     /// A user's laptop, by its number, which is at least [`FIRST_PEER`].
-    UserComputer(u32),
+    Laptop(u32),
 }
 
 /// Set in the indexes of tunnels to users' laptops, and clear in those of tunnels to nodes. An index has 24
 /// bits: boringtun uses the other 8 bits of the receiver index in datagrams to number the sessions of the
 /// tunnel.
-const USER_COMPUTER_BIT: u32 = 1 << 23;
+const LAPTOP_BIT: u32 = 1 << 23;
 
 impl TunnelRemote {
     pub(crate) fn index(self) -> u32 {
         match self {
             Self::Node(node) => node.0,
-            Self::UserComputer(number) => (number - FIRST_PEER) | USER_COMPUTER_BIT,
+            Self::Laptop(number) => (number - FIRST_PEER) | LAPTOP_BIT,
         }
     }
 
     pub(crate) fn of_index(index: u32) -> Self {
-        if index & USER_COMPUTER_BIT == 0 {
+        if index & LAPTOP_BIT == 0 {
             Self::Node(NodeNumber(index))
         } else {
-            Self::UserComputer((index & !USER_COMPUTER_BIT) + FIRST_PEER)
+            Self::Laptop((index & !LAPTOP_BIT) + FIRST_PEER)
         }
     }
 }

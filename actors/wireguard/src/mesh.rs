@@ -104,10 +104,10 @@ impl Mesh {
     }
 
     /// The addresses from which users' laptops last sent a valid datagram.
-    pub(crate) fn computer_addresses(&self) -> Vec<(TunnelRemote, SocketAddr)> {
+    pub(crate) fn host_addresses(&self) -> Vec<(TunnelRemote, SocketAddr)> {
         let tunnels = self.tunnels.load();
-        let computers = tunnels.range(TunnelRemote::UserComputer(0)..);
-        computers.filter_map(|(remote, tunnel)| Some((*remote, tunnel.lock().remote_address?))).collect()
+        let hosts = tunnels.range(TunnelRemote::Laptop(0)..);
+        hosts.filter_map(|(remote, tunnel)| Some((*remote, tunnel.lock().remote_address?))).collect()
     }
 
     /// How many datagrams were refused: their sender is unknown or has to prove its address first, or they
@@ -121,7 +121,7 @@ impl Mesh {
         let tunnels = self.tunnels.load();
         let nodes = tunnels.iter().filter_map(|(remote, tunnel)| match remote {
             TunnelRemote::Node(node) => Some((*node, tunnel.is_used(now_ms))),
-            TunnelRemote::UserComputer(_) => None,
+            TunnelRemote::Laptop(_) => None,
         });
         let (used, idle): (Vec<_>, Vec<_>) = nodes.partition(|(_, used)| *used);
         let numbers = |nodes: Vec<(NodeNumber, bool)>| nodes.into_iter().map(|(node, _)| node).collect();
@@ -163,7 +163,7 @@ impl Mesh {
         let nodes = self.known.load_full();
         let nodes = nodes.endpoints.keys().filter_map(|remote| match remote {
             TunnelRemote::Node(node) => Some(*node),
-            TunnelRemote::UserComputer(_) => None,
+            TunnelRemote::Laptop(_) => None,
         });
         nodes.collect()
     }
@@ -408,10 +408,10 @@ pub(crate) mod tests {
         let (home, laptop) = mesh(2);
         let (away, _) = mesh(2);
         let first = TunnelRemote::Node(NodeNumber(1));
-        let peer = TunnelRemote::UserComputer(FIRST_PEER);
+        let peer = TunnelRemote::Laptop(FIRST_PEER);
         node.set_endpoint(peer, Some(TunnelEndpoint { address: None, key: laptop.key }));
-        for computer in [&home, &away] {
-            computer.set_endpoint(first, Some(end.into()));
+        for host in [&home, &away] {
+            host.set_endpoint(first, Some(end.into()));
         }
         let (sender, mut receivers) = mpsc::channel(8);
         let take = |name: &'static str| {
@@ -419,8 +419,8 @@ pub(crate) mod tests {
             move |_, _: &[u8]| sender.try_send(name).unwrap()
         };
         let exchange = async {
-            for (computer, name) in [(&home, "home"), (&away, "away")] {
-                assert_eq!(computer.send(first, &packet(1)), Outcome::Sent);
+            for (host, name) in [(&home, "home"), (&away, "away")] {
+                assert_eq!(host.send(first, &packet(1)), Outcome::Sent);
                 assert_eq!(receivers.recv().await, Some("node"));
                 assert_eq!(node.send(peer, &packet(2)), Outcome::Sent);
                 assert_eq!(receivers.recv().await, Some(name));

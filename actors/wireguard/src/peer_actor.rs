@@ -185,7 +185,7 @@ impl PeerActors {
     pub(crate) async fn follow_roaming(&self) {
         loop {
             skein_clock::next_tick(ROAM_INTERVAL).await;
-            for (remote, at) in self.mesh.computer_addresses() {
+            for (remote, at) in self.mesh.host_addresses() {
                 if let Some((_, address)) = self.actors().get(&remote)
                     && let Some(old) = address.orders()
                 {
@@ -302,9 +302,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn actor_of_a_computer_learns_its_address_and_keeps_its_tunnel() {
+    async fn actor_of_a_host_learns_its_address_and_keeps_its_tunnel() {
         let (actors, [(home, laptop), (away, _)]) = node_and_others([2, 2]).await;
-        let remote = TunnelRemote::UserComputer(FIRST_PEER);
+        let remote = TunnelRemote::Laptop(FIRST_PEER);
         let endpoint = TunnelEndpoint { key: laptop.key, address: None };
         with_packets(&[&actors.mesh, &home, &away], async |taken| {
             actors.update([(remote, ("other".to_owned(), endpoint))].into()).await.unwrap();

@@ -28,7 +28,7 @@ impl Peer {
     /// The remote side of its tunnel, with the name and the endpoint for its actor.
     pub(crate) fn entry(&self) -> (TunnelRemote, (String, TunnelEndpoint)) {
         let endpoint = TunnelEndpoint { key: self.key, address: None };
-        (TunnelRemote::UserComputer(self.address.number), (self.address.address().to_string(), endpoint))
+        (TunnelRemote::Laptop(self.address.number), (self.address.address().to_string(), endpoint))
     }
 }
 

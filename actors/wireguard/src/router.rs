@@ -209,7 +209,7 @@ impl PacketRouter {
         let receive = |remote, bytes: &[u8]| {
             inner.outcomes.add(match remote {
                 TunnelRemote::Node(node) => inner.route_node_packet(node, bytes),
-                TunnelRemote::UserComputer(number) => match inner.delivery.peers.address(number) {
+                TunnelRemote::Laptop(number) => match inner.delivery.peers.address(number) {
                     Some(peer) => {
                         inner.delivery.record_peer_packet(peer);
                         inner.route_client_packet(peer, bytes)

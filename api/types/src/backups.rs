@@ -27,7 +27,7 @@ pub struct BackupStore {
 }
 
 impl BackupStore {
-    pub fn is_folder(&self) -> bool {
+    pub fn is_directory(&self) -> bool {
         self.location.starts_with('/')
     }
 }

@@ -7,12 +7,12 @@ use std::time::Duration;
 use bytes::BytesMut;
 use clap::ValueEnum;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Uri, Version};
+use skein_model::cluster_view::{Changes, fold};
 use skein_model::code::ErrorCode;
 use skein_model::id::{MachineId, RequestId};
 use skein_model::random::Seed;
 use skein_model::record::MachineRecord;
 use skein_model::region::Regions;
-use skein_model::snapshot::{Changes, fold};
 use skein_model::wire::{Frame, RequestHead};
 use skein_routing::balance::{AllNear, Constraint};
 use skein_routing::estimate::Estimates;
@@ -81,13 +81,14 @@ impl Benchmark {
 }
 
 fn decision(machines: u64) -> Box<dyn FnMut()> {
-    let snapshot = ClusterState::new(machines, 10).snapshot;
+    let cluster_view = ClusterState::new(machines, 10).cluster_view;
     let regions = Regions::default();
     let mut rng = Seed::new(1);
     let constraint = Constraint::default();
     Box::new(move || {
-        let Some(app) = snapshot.apps.get(&APP) else { return };
-        let verdicts = balance::verdicts(app, &snapshot, 80, &constraint, &AllNear, &Estimates::default(), 1);
+        let Some(app) = cluster_view.apps.get(&APP) else { return };
+        let verdicts =
+            balance::verdicts(app, &cluster_view, 80, &constraint, &AllNear, &Estimates::default(), 1);
         let eligible: Vec<_> = verdicts.iter().filter_map(|(_, verdict)| (*verdict).ok()).collect();
         let picked = balance::pick(&eligible, &constraint, &regions, &mut rng);
         black_box(picked.map(|pick| pick.candidate.machine.record.id));
@@ -95,7 +96,7 @@ fn decision(machines: u64) -> Box<dyn FnMut()> {
 }
 
 fn decision_with_record() -> Box<dyn FnMut()> {
-    let snapshot = ClusterState::new(3, 10).snapshot;
+    let cluster_view = ClusterState::new(3, 10).cluster_view;
     let regions = Regions::default();
     let mut rng = Seed::new(1);
     let constraint = Constraint::default();
@@ -103,8 +104,9 @@ fn decision_with_record() -> Box<dyn FnMut()> {
     let records = RequestRecords::new(4_096);
     let mut request = 0;
     Box::new(move || {
-        let Some(app) = snapshot.apps.get(&APP) else { return };
-        let verdicts = balance::verdicts(app, &snapshot, 80, &constraint, &AllNear, &Estimates::default(), 1);
+        let Some(app) = cluster_view.apps.get(&APP) else { return };
+        let verdicts =
+            balance::verdicts(app, &cluster_view, 80, &constraint, &AllNear, &Estimates::default(), 1);
         let eligible: Vec<_> = verdicts.iter().filter_map(|(_, verdict)| (*verdict).ok()).collect();
         let picked = balance::pick(&eligible, &constraint, &regions, &mut rng);
         let mut steps = Steps::default();
@@ -179,7 +181,7 @@ fn frames() -> Box<dyn FnMut()> {
 }
 
 fn fold_change() -> Box<dyn FnMut()> {
-    let ClusterState { mut snapshot, mut first_node } = ClusterState::new(10_000, 100);
+    let ClusterState { mut cluster_view, mut first_node } = ClusterState::new(10_000, 100);
     let mut cordoned = false;
     Box::new(move || {
         cordoned = !cordoned;
@@ -190,8 +192,8 @@ fn fold_change() -> Box<dyn FnMut()> {
             first_node.machines.insert(id, Arc::new(changed));
         }
         let changes = Changes { nodes: vec![first_node.clone()], ..Changes::default() };
-        snapshot = fold(&snapshot, changes);
-        black_box(snapshot.version);
+        cluster_view = fold(&cluster_view, changes);
+        black_box(cluster_view.version);
     })
 }
 
@@ -231,10 +233,17 @@ mod tests {
 
     #[test]
     fn all_machines_in_the_decision_benchmark_are_eligible() {
-        let ClusterState { snapshot, .. } = ClusterState::new(30, 10);
-        let app = &snapshot.apps[&APP];
-        let verdicts =
-            balance::verdicts(app, &snapshot, 80, &Constraint::default(), &AllNear, &Estimates::default(), 1);
+        let ClusterState { cluster_view, .. } = ClusterState::new(30, 10);
+        let app = &cluster_view.apps[&APP];
+        let verdicts = balance::verdicts(
+            app,
+            &cluster_view,
+            80,
+            &Constraint::default(),
+            &AllNear,
+            &Estimates::default(),
+            1,
+        );
         assert!(verdicts.iter().all(|(_, verdict)| verdict.is_ok()), "{verdicts:?}");
     }
 }

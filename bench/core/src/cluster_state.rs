@@ -4,13 +4,13 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use skein_model::age::Confirmed;
+use skein_model::cluster_view::{Changes, ClusterView, NodeFacts, fold};
 use skein_model::facts::{Command, Facts, Proposal, Scope, Settings, Token};
 use skein_model::id::{AppId, ConfigHash, MachineId, NodeNumber, OrgId, ProcessGroup, TokenId, VersionId};
 use skein_model::key::NodeRecord;
 use skein_model::load::LoadClass;
 use skein_model::machine::{MachineConfig, MachineState};
 use skein_model::record::MachineRecord;
-use skein_model::snapshot::{Changes, NodeFacts, Snapshot, fold};
 use ulid::Ulid;
 
 pub(crate) const APP: AppId = AppId(Ulid(7));
@@ -18,7 +18,7 @@ const REGIONS: [&str; 3] = ["iad", "lhr", "nrt"];
 const CONFIG: ConfigHash = ConfigHash([1; 16]);
 
 pub(crate) struct ClusterState {
-    pub(crate) snapshot: Snapshot,
+    pub(crate) cluster_view: ClusterView,
     /// The gossip state of the first node, which has the Machine 0.
     pub(crate) first_node: NodeFacts,
 }
@@ -34,11 +34,11 @@ impl ClusterState {
         let first_node = node_states.first().expect("invariant: there are nodes").clone();
         let changes = Changes {
             now_ms: 0,
-            registry: Some((1, Arc::new(registry()))),
+            cluster_store: Some((1, Arc::new(cluster_store()))),
             nodes: node_states,
             configs: vec![(CONFIG, Arc::new(config))],
         };
-        Self { snapshot: fold(&Snapshot::default(), changes), first_node }
+        Self { cluster_view: fold(&ClusterView::default(), changes), first_node }
     }
 }
 
@@ -80,7 +80,7 @@ fn node_state(node: u64, machines: impl Iterator<Item = u64>) -> NodeFacts {
     }
 }
 
-fn registry() -> Facts {
+fn cluster_store() -> Facts {
     let token = Token {
         id: TokenId(Ulid(1)),
         hash: [0; 32],
@@ -120,7 +120,7 @@ mod tests {
     #[test]
     fn all_machines_are_in_the_app_and_configured() {
         let state = ClusterState::new(100, 10);
-        let app = &state.snapshot.apps[&APP];
+        let app = &state.cluster_view.apps[&APP];
         assert_eq!(app.machines.len(), 100);
         assert!(app.machines.values().all(|machine| machine.config.is_some()));
         assert_eq!(state.first_node.machines.len(), 10);

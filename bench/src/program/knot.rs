@@ -15,11 +15,11 @@ fn start() -> anyhow::Result<StartResult> {
     let dir = tempfile::tempdir()?;
     let port = free_port()?;
     let config = dir.path().join("knot.conf");
-    let folder = dir.path().display();
+    let directory = dir.path().display();
     std::fs::write(dir.path().join("apps.example.net.zone"), ZONE)?;
     let text = format!(
-        "server:\n  listen: 127.0.0.1@{port}\n  rundir: {folder}\n  udp-workers: 1\ndatabase:\n  storage: {folder}\n\
-         zone:\n  - domain: apps.example.net\n    storage: {folder}\n"
+        "server:\n  listen: 127.0.0.1@{port}\n  rundir: {directory}\n  udp-workers: 1\ndatabase:\n  storage: {directory}\n\
+         zone:\n  - domain: apps.example.net\n    storage: {directory}\n"
     );
     std::fs::write(&config, text)?;
     let mut invocation = on_cores(&[PROXY_CORE], "knotd");

@@ -35,8 +35,8 @@ fn start_with_few_headers(_: &Args, app: SocketAddr) -> anyhow::Result<StartResu
 }
 
 fn start_with_tls(_: &Args, app: SocketAddr) -> anyhow::Result<StartResult> {
-    let folder = tempfile::tempdir()?;
-    let file = write_certificate(folder.path())?;
+    let directory = tempfile::tempdir()?;
+    let file = write_certificate(directory.path())?;
     let settings = format!(
         "ssl_protocols TLSv1.2 TLSv1.3; ssl_certificate {0}; ssl_certificate_key {0};",
         file.display()
@@ -44,7 +44,7 @@ fn start_with_tls(_: &Args, app: SocketAddr) -> anyhow::Result<StartResult> {
     // nginx reads the file while it starts, so its directory must outlive this function.
     let started = start_chain("nginx, TLS", app, 1, &settings, HEADERS)?;
     Ok(match started {
-        StartResult::Running(running) => StartResult::Running(running.with_folder(folder)),
+        StartResult::Running(running) => StartResult::Running(running.with_directory(directory)),
         skipped @ StartResult::Skipped(_) => skipped,
     })
 }
@@ -54,10 +54,10 @@ fn start_stream(app: SocketAddr, protocol: &str) -> anyhow::Result<StartResult> 
     if !Path::new(STREAM_MODULE).exists() {
         return Ok(missing("libnginx-mod-stream"));
     }
-    let folder = tempfile::tempdir()?;
-    let root = folder.path().display();
+    let directory = tempfile::tempdir()?;
+    let root = directory.path().display();
     let address = loopback(free_port()?);
-    let config = folder.path().join("nginx.conf");
+    let config = directory.path().join("nginx.conf");
     let text = format!(
         "load_module {STREAM_MODULE};
 daemon off; master_process off; worker_processes 1; worker_rlimit_nofile 20000; pid {root}/pid;
@@ -67,12 +67,12 @@ stream {{ server {{ listen {address}{protocol}; proxy_pass {app}; }} }}
     );
     std::fs::write(&config, text)?;
     let mut invocation = on_cores(&[PROXY_CORE], "nginx");
-    invocation.arg("-c").arg(&config).arg("-e").arg(folder.path().join("error.log"));
+    invocation.arg("-c").arg(&config).arg("-e").arg(directory.path().join("error.log"));
     let command = command_line(&invocation);
     let process = ChildGuard::start(&mut invocation)?;
     let name = "nginx".into();
     let pids = vec![process.pid()];
-    let guard = Box::new((process, folder));
+    let guard = Box::new((process, directory));
     Ok(StartResult::Running(Running { name, version, command, address, pids, guard }))
 }
 

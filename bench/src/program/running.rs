@@ -58,9 +58,9 @@ impl Running {
         each.try_fold(Memory::default(), |sum, memory| Ok(sum + memory?))
     }
 
-    /// Keeps `folder` until the program has stopped, and removes it then.
-    pub(super) fn with_folder(self, folder: tempfile::TempDir) -> Self {
-        Self { guard: Box::new((self.guard, folder)), ..self }
+    /// Keeps `directory` until the program has stopped, and removes it then.
+    pub(super) fn with_directory(self, directory: tempfile::TempDir) -> Self {
+        Self { guard: Box::new((self.guard, directory)), ..self }
     }
 
     pub(crate) fn figure(&self, values: Vec<f64>) -> Figure {
@@ -90,10 +90,10 @@ pub(crate) fn version(program: &str, flag: &str) -> Option<String> {
     String::from_utf8_lossy(&text).lines().next().map(|line| line.trim().to_owned())
 }
 
-/// Writes a certificate like Skein's (ECDSA P-256, no intermediate ones) and its key into one file of `folder`.
-pub(super) fn write_certificate(folder: &Path) -> anyhow::Result<PathBuf> {
+/// Writes a certificate like Skein's (ECDSA P-256, no intermediate ones) and its key into one file of `directory`.
+pub(super) fn write_certificate(directory: &Path) -> anyhow::Result<PathBuf> {
     let certified = rcgen::generate_simple_self_signed([HOST.to_owned()])?;
-    let file = folder.join("certificate.pem");
+    let file = directory.join("certificate.pem");
     std::fs::write(&file, certified.cert.pem() + &certified.signing_key.serialize_pem())?;
     Ok(file)
 }

@@ -78,9 +78,9 @@ impl Bench {
 
     fn write_files(&self, mut numbers: impl Iterator<Item = usize>) -> io::Result<()> {
         numbers.try_for_each(|number| {
-            let folder = self.volume.join((number / 100).to_string());
-            fs::create_dir_all(&folder)?;
-            write_random(&folder.join(number.to_string()), FILE_BYTES)
+            let directory = self.volume.join((number / 100).to_string());
+            fs::create_dir_all(&directory)?;
+            write_random(&directory.join(number.to_string()), FILE_BYTES)
         })
     }
 

@@ -33,8 +33,8 @@ impl Bench {
         cluster.skein(&["apps", "create", "bench"])?;
         let bench = Self { layout: cluster.home().join("layout"), cluster };
         bench.sh("umoci init --layout layout; umoci new --image layout:1; umoci config --image layout:1 --config.env PATH=/")?;
-        bench.add_layer(|folder| {
-            bench.sh(&format!("cp $(command -v busybox) '{}/sleep'", folder.display()))
+        bench.add_layer(|directory| {
+            bench.sh(&format!("cp $(command -v busybox) '{}/sleep'", directory.display()))
         })?;
         Ok(bench)
     }
@@ -47,9 +47,12 @@ impl Bench {
 
     /// Returns the size of the layer.
     fn add_layer(&self, fill: impl FnOnce(&Path) -> anyhow::Result<()>) -> anyhow::Result<u64> {
-        let folder = tempfile::tempdir_in(self.cluster.home())?;
-        fill(folder.path())?;
-        self.sh(&format!("chmod 755 '{0}'; umoci insert --image layout:1 '{0}' /", folder.path().display()))?;
+        let directory = tempfile::tempdir_in(self.cluster.home())?;
+        fill(directory.path())?;
+        self.sh(&format!(
+            "chmod 755 '{0}'; umoci insert --image layout:1 '{0}' /",
+            directory.path().display()
+        ))?;
         let read = |path: PathBuf| anyhow::Ok(serde_json::from_slice::<Value>(&fs::read(path)?)?);
         let digest = read(self.layout.join("index.json"))?["manifests"][0]["digest"].take();
         let manifest =
@@ -58,11 +61,11 @@ impl Bench {
     }
 
     fn add_files(&self, count: usize) -> anyhow::Result<u64> {
-        self.add_layer(|folder| {
+        self.add_layer(|directory| {
             let mut random = fs::File::open("/dev/urandom")?;
             for number in 0..count {
                 let mut bytes = Vec::new();
-                let parent = folder.join((number / 50).to_string());
+                let parent = directory.join((number / 50).to_string());
                 random.by_ref().take(FILE_BYTES).read_to_end(&mut bytes)?;
                 fs::create_dir_all(&parent)?;
                 fs::write(
@@ -117,13 +120,13 @@ pub(super) async fn start(args: &Args) -> anyhow::Result<Report> {
     let bench = Bench::new(args)?;
     bench.add_files(FILES_OF_IMAGE)?;
     let (of_image, _) = bench.create(&["--image", &bench.image()])?;
-    let (of_folder, _) = bench.create(&[])?;
+    let (of_directory, _) = bench.create(&[])?;
     bench.start_and_stop(&of_image)?;
+    let rounds = (0..args.rounds)
+        .map(|_| Ok((bench.start_and_stop(&of_image)?, bench.start_and_stop(&of_directory)?)));
+    let (image, directory) = rounds.collect::<anyhow::Result<_>>()?;
     let rounds =
-        (0..args.rounds).map(|_| Ok((bench.start_and_stop(&of_image)?, bench.start_and_stop(&of_folder)?)));
-    let (image, folder) = rounds.collect::<anyhow::Result<_>>()?;
-    let rounds =
-        [("skein", "skein machines start", image), ("from a directory", "skein machines start", folder)];
+        [("skein", "skein machines start", image), ("from a directory", "skein machines start", directory)];
     Ok(bench.report(
         "start a Machine from an image",
         "ms",
@@ -171,8 +174,8 @@ pub(super) async fn change(args: &Args) -> anyhow::Result<Report> {
 pub(super) async fn pull(args: &Args) -> anyhow::Result<Report> {
     let source = Bench::new(args)?;
     let bench = Bench::new(args)?;
-    source.add_layer(|folder| {
-        source.sh(&format!("head -c {BYTES_OF_PULL} /dev/urandom > '{}/big'", folder.display()))
+    source.add_layer(|directory| {
+        source.sh(&format!("head -c {BYTES_OF_PULL} /dev/urandom > '{}/big'", directory.display()))
     })?;
     source.create(&["--image", &source.image()])?;
     let images: Value =

@@ -12,8 +12,8 @@ pub use node_state::NodeState;
 use skein_cluster::Members;
 use skein_cluster::gossip::push::{self, PushCandidate};
 use skein_model::age::Confirmed;
+use skein_model::cluster_view::NodeFacts;
 use skein_model::random::Seed;
-use skein_model::snapshot::NodeFacts;
 use skein_model::{NodeNumber, Random};
 
 use crate::async_bridge::{PendingNodes, lock};

@@ -4,11 +4,12 @@
 //! A seed always produces the same run ([`run::Plan`]): events are data ([`input`]), every random
 //! choice derives from the seed, and all iteration is ordered. After every event the [`invariants`] are
 //! checked, and a [`reference`](mod@reference) model confirms the cause of each failure. Models replace
-//! chitchat and openraft ([`gossip`], [`registry`]), and [`fit`] compares these models with the real
+//! chitchat and openraft ([`gossip`], [`cluster_store`]), and [`fit`] compares these models with the real
 //! implementations.
 
 pub mod async_bridge;
 pub mod chitchat_cluster;
+pub mod cluster_store;
 pub mod demand;
 pub mod detector;
 pub mod facts;
@@ -24,7 +25,6 @@ mod node;
 pub mod peers;
 pub mod queue;
 pub mod reference;
-pub mod registry;
 pub mod releases;
 pub mod request;
 pub mod run;

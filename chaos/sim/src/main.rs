@@ -133,7 +133,7 @@ fn main() -> anyhow::Result<ExitCode> {
                     print_table(&fit::gossip::rows(*count, loss / 100.0, changes, deaths, &seed)?);
                 }
                 if only != Some(Model::Gossip) {
-                    print_table(&fit::registry::rows(*count, writes, leaders, &seed)?);
+                    print_table(&fit::cluster_store::rows(*count, writes, leaders, &seed)?);
                 }
             }
             Ok(ExitCode::SUCCESS)

@@ -11,21 +11,21 @@ use imbl::OrdMap;
 use skein_cluster::configs::ConfigRetry;
 use skein_cluster::gossip::Membership;
 use skein_cluster::local::Upstream;
-use skein_cluster::publish::SnapshotBuilder;
+use skein_cluster::publish::ClusterViewBuilder;
 use skein_cluster::{BoxFuture, LocalMachine, Members};
+use skein_model::cluster_view::{Changes, ClusterView, fold};
 use skein_model::facts::{Facts, Outcome, Proposal};
 use skein_model::key::NodeRecord;
 use skein_model::load::{LoadClass, Permit, Slots};
 use skein_model::machine::{Autostop, Concurrency, MachineConfig, MachineState, Port, Service};
 use skein_model::record::MachineRecord;
-use skein_model::snapshot::{Changes, Snapshot, fold};
 use skein_model::{AppId, ConfigHash, MachineId, NodeNumber, RegionCode, VersionId};
 use skein_routing::autostop::IdleAction;
 use skein_routing::autostop::start::Starter;
 use skein_routing::budget::RetryBudget;
 use skein_routing::estimate::Estimates;
 use skein_routing::queue::Bounds;
-use skein_storage::registry::{ProposeError, Registry};
+use skein_storage::cluster_store::{ClusterStore, ProposeError};
 use skein_testing as testing;
 use tokio::sync::watch;
 use ulid::Ulid;
@@ -186,7 +186,7 @@ pub(crate) type Answer = Result<(Outcome, u64), ProposeError>;
 /// receiver.
 pub(crate) struct NodeHandles {
     pub(crate) membership: Arc<dyn Membership>,
-    registry: Arc<dyn Registry>,
+    cluster_store: Arc<dyn ClusterStore>,
     /// Receives the members that are folded into the cluster view.
     members: watch::Receiver<Members>,
     facts: watch::Receiver<(u64, Arc<Facts>)>,
@@ -203,14 +203,14 @@ impl std::fmt::Debug for NodeHandles {
 
 impl NodeHandles {
     /// Returns the handles of a node that has just started.
-    pub(crate) fn new(membership: Arc<dyn Membership>, registry: Arc<dyn Registry>) -> Self {
+    pub(crate) fn new(membership: Arc<dyn Membership>, cluster_store: Arc<dyn ClusterStore>) -> Self {
         let members = membership.members();
-        let mut facts = registry.watch();
-        let mut nodes = registry.watch();
+        let mut facts = cluster_store.watch();
+        let mut nodes = cluster_store.watch();
         // The values that exist at the start must be folded too.
         facts.mark_changed();
         nodes.mark_changed();
-        Self { membership, registry, members, facts, nodes, writes: Vec::new() }
+        Self { membership, cluster_store, members, facts, nodes, writes: Vec::new() }
     }
 
     /// Whether there are changes to fold into the cluster view.
@@ -223,8 +223,9 @@ impl NodeHandles {
     /// Submits a write to the cluster store.
     pub(crate) fn submit(&mut self, proposal: Proposal) {
         let request = proposal.request;
-        let registry = Arc::clone(&self.registry);
-        let mut write: BoxFuture<'static, Answer> = Box::pin(async move { registry.submit(proposal).await });
+        let cluster_store = Arc::clone(&self.cluster_store);
+        let mut write: BoxFuture<'static, Answer> =
+            Box::pin(async move { cluster_store.submit(proposal).await });
         // The first poll submits the proposal. It cannot complete yet.
         let first_poll = poll(write.as_mut());
         debug_assert!(first_poll.is_none());
@@ -266,10 +267,10 @@ pub(crate) struct Node {
     /// Its handles to gossip and the cluster store, or `None` while the node is dead.
     pub(crate) handles: Option<NodeHandles>,
     /// Its current view of the cluster.
-    pub(crate) snapshot: Arc<Snapshot>,
+    pub(crate) cluster_view: Arc<ClusterView>,
     /// The same cluster view, shared with the requests of its edge.
-    pub(crate) reader: Rc<RefCell<Arc<Snapshot>>>,
-    snapshot_builder: SnapshotBuilder,
+    pub(crate) reader: Rc<RefCell<Arc<ClusterView>>>,
+    cluster_view_builder: ClusterViewBuilder,
     folded: Members,
     /// The earliest time of the next fold.
     pub(crate) next_fold: Micros,
@@ -325,9 +326,9 @@ impl Node {
             machines: BTreeMap::new(),
             local: OrdMap::new(),
             handles: None,
-            snapshot: Arc::default(),
+            cluster_view: Arc::default(),
             reader: Rc::default(),
-            snapshot_builder: SnapshotBuilder::new(Arc::default()),
+            cluster_view_builder: ClusterViewBuilder::new(Arc::default()),
             folded: Members::new(),
             next_fold: 0,
             is_fold_scheduled: false,
@@ -414,8 +415,8 @@ impl Node {
     pub(crate) fn die(&mut self, peers: Arc<Peers>) {
         (self.incarnation, self.handles, self.paused, self.is_fold_scheduled) = (None, None, false, false);
         self.false_load = None;
-        (self.snapshot, self.folded) = (Arc::default(), Members::new());
-        self.snapshot_builder = SnapshotBuilder::new(Arc::default());
+        (self.cluster_view, self.folded) = (Arc::default(), Members::new());
+        self.cluster_view_builder = ClusterViewBuilder::new(Arc::default());
         self.config_fetches.clear();
         self.open_requests.clear();
         (self.reader, self.budgets, self.estimates) = (Rc::default(), Rc::default(), Rc::default());
@@ -440,33 +441,38 @@ impl Node {
         let now_ms = now / MS + 1;
         let Some(handles) = &mut self.handles else { return false };
         let members = handles.members.borrow_and_update().clone();
-        let registry = handles.facts.borrow_and_update().clone();
+        let cluster_store = handles.facts.borrow_and_update().clone();
         self.folded = members.clone();
-        let folded = self.snapshot_builder.step(members, registry, configs, now_ms);
+        let folded = self.cluster_view_builder.step(members, cluster_store, configs, now_ms);
         if folded {
-            self.snapshot = Arc::new(self.snapshot_builder.snapshot().clone());
-            self.reader.replace(Arc::clone(&self.snapshot));
+            self.cluster_view = Arc::new(self.cluster_view_builder.cluster_view().clone());
+            self.reader.replace(Arc::clone(&self.cluster_view));
         }
         folded
     }
 
     /// Returns the cluster view that results from folding all facts at once.
-    pub(crate) fn folded_from_scratch(&self) -> Snapshot {
+    pub(crate) fn folded_from_scratch(&self) -> ClusterView {
         let changes = Changes {
             now_ms: 0,
-            registry: Some((self.snapshot.applied, Arc::clone(&self.snapshot.registry))),
+            cluster_store: Some((self.cluster_view.applied, Arc::clone(&self.cluster_view.cluster_store))),
             nodes: self.folded.values().map(|facts| facts.as_ref().clone()).collect(),
-            configs: self.snapshot.configs.iter().map(|(hash, config)| (*hash, Arc::clone(config))).collect(),
+            configs: self
+                .cluster_view
+                .configs
+                .iter()
+                .map(|(hash, config)| (*hash, Arc::clone(config)))
+                .collect(),
         };
-        fold(&Snapshot::default(), changes)
+        fold(&ClusterView::default(), changes)
     }
 }
 
 /// Returns the part of a cluster view that is compared between nodes. The load class changes with every
 /// request, so it is included only if `includes_load` is set.
-pub(crate) fn view(snapshot: &Snapshot, includes_load: bool) -> View {
+pub(crate) fn view(cluster_view: &ClusterView, includes_load: bool) -> View {
     let mut view = View::default();
-    for (number, node) in &snapshot.nodes {
+    for (number, node) in &cluster_view.nodes {
         let claim = |record: &MachineRecord| {
             let MachineRecord { state, healthy, cordoned, load, version, .. } = record;
             let load = if includes_load { *load } else { LoadClass::BelowSoft };
@@ -475,7 +481,7 @@ pub(crate) fn view(snapshot: &Snapshot, includes_load: bool) -> View {
         let machines = node.machines.iter().map(|(id, machine)| (*id, claim(&machine.record)));
         view.nodes.insert(*number, (node.alive, node.record.draining, machines.collect()));
     }
-    for (id, app) in &snapshot.apps {
+    for (id, app) in &cluster_view.apps {
         view.apps.insert(*id, app.machines.keys().copied().collect());
     }
     view

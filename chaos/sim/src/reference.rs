@@ -246,7 +246,7 @@ impl Reference {
     }
 
     /// Returns the earliest time from which a node's cluster store state at time `at` can date.
-    fn registry_since(&self, at: Micros) -> Micros {
+    fn cluster_store_since(&self, at: Micros) -> Micros {
         since(self.broken.spans(|broken| broken).collect(), at, FACTS_DELAY)
     }
 }

@@ -10,12 +10,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
 use http::HeaderMap;
+use skein_model::cluster_view::{ClusterView, MachineView};
 use skein_model::code::ErrorCode;
 use skein_model::load::LoadClass;
 use skein_model::machine::MachineState;
 use skein_model::random::Seed;
 use skein_model::region::Regions;
-use skein_model::snapshot::{MachineView, Snapshot};
 use skein_model::suspicion::Proximity;
 use skein_model::wire::RefuseReason;
 use skein_model::{AppId, MachineId, NodeNumber};
@@ -181,7 +181,7 @@ pub struct Edge {
     pub regions: Arc<Regions>,
     pub draining: Arc<AtomicBool>,
     /// Its current cluster view.
-    pub reader: Rc<RefCell<Arc<Snapshot>>>,
+    pub reader: Rc<RefCell<Arc<ClusterView>>>,
     /// Requests that wait.
     pub queue: Rc<Queue>,
     /// The Machines that its requests need started.
@@ -309,7 +309,7 @@ impl RoutedRequest {
         let progress = Progress { target, ..Progress::default() };
         let recorder =
             EdgeRecorder { request: client.id, actions: RefCell::default(), progress: progress.into(), edge };
-        let snapshot = recorder.load();
+        let cluster_view = recorder.load();
         let edge = &recorder.edge;
         let now = edge.clock.now();
         let ms = edge.clock.ms();
@@ -317,7 +317,7 @@ impl RoutedRequest {
             route: std::time::Duration::from_micros(client.deadline.saturating_sub(now)),
             queue: std::time::Duration::from_micros(queue::TIMEOUT),
         };
-        let routing = snapshot.apps.get(&client.app).map(|app| {
+        let routing = cluster_view.apps.get(&client.app).map(|app| {
             edge.budgets.borrow_mut().entry(client.app).or_default().record_request(ms);
             Routing::new(app, PORT, ClientSelection::default(), 0, edge.clock.instant(now), timeouts)
         });
@@ -356,7 +356,7 @@ impl RoutedRequest {
     /// Advances the routing state until there is a step for the world to carry out.
     pub fn step(&mut self) -> Next {
         loop {
-            let snapshot = self.recorder.load();
+            let cluster_view = self.recorder.load();
             let (recorder, Some(routing)) = (&self.recorder, &mut self.routing) else {
                 return Next::End(End::NoApp);
             };
@@ -366,7 +366,7 @@ impl RoutedRequest {
             }
             let is_queued = routing.place().is_some();
             let estimates = recorder.edge.estimates.borrow().clone();
-            match routing.next(&recorder.routing_inputs(&snapshot, &estimates), &mut self.rng) {
+            match routing.next(&recorder.routing_inputs(&cluster_view, &estimates), &mut self.rng) {
                 Step::Attempt(target) => {
                     if !is_queued {
                         let action = Action::SkippedQueue(target.app, routing.machine_filter());
@@ -392,7 +392,7 @@ impl RoutedRequest {
                 Step::Wait(Wait::Pause(_)) => {}
                 Step::ReadBody => {
                     let client = Client { headers: &HeaderMap::new(), body: Ok(()), unix_us: 0 };
-                    routing.on_body(client, |_| None, &recorder.routing_inputs(&snapshot, &estimates));
+                    routing.on_body(client, |_| None, &recorder.routing_inputs(&cluster_view, &estimates));
                 }
                 Step::Fail(RoutingError { cause, code, .. }) => {
                     recorder.progress.borrow_mut().cause = cause;
@@ -421,17 +421,17 @@ impl RoutedRequest {
     /// Whether to abandon the current attempt because its next hop does not respond.
     pub fn may_abandon(&mut self, can_repeat: bool) -> bool {
         let Some(Sent { target, .. }) = &self.sent else { return false };
-        let snapshot = self.recorder.load();
+        let cluster_view = self.recorder.load();
         let estimates = self.recorder.edge.estimates.borrow().clone();
-        target.try_abandon_silent_hop(can_repeat, &self.recorder.routing_inputs(&snapshot, &estimates))
+        target.try_abandon_silent_hop(can_repeat, &self.recorder.routing_inputs(&cluster_view, &estimates))
     }
 
     /// Whether there is another path to the Machine of the current attempt.
     pub fn has_other_path(&self) -> bool {
         let Some(Sent { target, .. }) = &self.sent else { return false };
-        let snapshot = self.recorder.load();
+        let cluster_view = self.recorder.load();
         let estimates = self.recorder.edge.estimates.borrow().clone();
-        target.has_other_path(&self.recorder.routing_inputs(&snapshot, &estimates))
+        target.has_other_path(&self.recorder.routing_inputs(&cluster_view, &estimates))
     }
 
     /// Handles the Machine's response. Returns the end of the request, or `None` if the response was a
@@ -490,28 +490,28 @@ impl RoutedRequest {
         &mut self,
         event: impl FnOnce(&mut Routing<EdgeRecorder>, &RoutingInputs<'_, EdgeRecorder>),
     ) {
-        let snapshot = self.recorder.load();
+        let cluster_view = self.recorder.load();
         let estimates = self.recorder.edge.estimates.borrow().clone();
         if let Some(routing) = &mut self.routing {
-            event(routing, &self.recorder.routing_inputs(&snapshot, &estimates));
+            event(routing, &self.recorder.routing_inputs(&cluster_view, &estimates));
         }
     }
 }
 
 impl EdgeRecorder {
-    fn load(&self) -> Arc<Snapshot> {
+    fn load(&self) -> Arc<ClusterView> {
         self.progress.borrow_mut().loaded = self.edge.clock.now();
         Arc::clone(&self.edge.reader.borrow())
     }
 
     fn routing_inputs<'w>(
         &'w self,
-        snapshot: &'w Snapshot,
+        cluster_view: &'w ClusterView,
         estimates: &'w Estimates,
     ) -> RoutingInputs<'w, Self> {
         let clock = &self.edge.clock;
         RoutingInputs {
-            snapshot,
+            cluster_view,
             proximity: &*self.edge.peers,
             regions: &self.edge.regions,
             estimates,
@@ -534,8 +534,8 @@ impl Edge {
 /// check it independently.
 fn known(machine: &MachineView, constraint: &Constraint, edge: &Edge) -> KnownMachine {
     let record = &machine.record;
-    let snapshot = edge.reader.borrow();
-    let node = snapshot.nodes.get(&machine.node);
+    let cluster_view = edge.reader.borrow();
+    let node = cluster_view.nodes.get(&machine.node);
     let service = machine.config.as_ref().and_then(|config| config.tcp_service(PORT));
     let limits = service.map(|(_, service, _)| service.limits());
     let (soft, hard) = limits.map_or((1, None), |limits| (limits.soft, limits.hard));

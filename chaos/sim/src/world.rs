@@ -37,6 +37,7 @@ use skein_model::region::Regions;
 use skein_model::{ConfigHash, MachineId, NodeNumber, RegionCode};
 use skein_routing::queue::Bounds;
 
+use crate::cluster_store::{self, ClusterStoreReplicas};
 use crate::facts;
 use crate::gossip::Params;
 use crate::gossipers::Gossipers;
@@ -47,7 +48,6 @@ use crate::node::Node;
 use crate::peers::{Clock, Peers};
 use crate::queue::BOUNDS;
 use crate::reference::Reference;
-use crate::registry::{self, RegistryReplicas};
 use crate::schedule::{Micros, SECOND, Schedule};
 
 /// The number of Raft voters in the cluster store.
@@ -157,7 +157,7 @@ pub struct World {
     node_regions: Vec<(NodeNumber, RegionCode)>,
     network: Network,
     gossip: Gossipers,
-    registry: RegistryReplicas,
+    cluster_store: ClusterStoreReplicas,
     nodes: BTreeMap<NodeNumber, Node>,
     /// The events that wait for paused nodes to resume.
     events_for_paused_nodes: BTreeMap<NodeNumber, VecDeque<Event>>,
@@ -206,9 +206,9 @@ impl World {
         network.add(node_regions.iter().copied());
         let numbers = node_regions.iter().map(|(number, _)| *number);
         let initial_commands = facts::initial_commands(&node_regions);
-        let raft_params = registry::Params::default();
-        let registry =
-            RegistryReplicas::new(numbers, VOTERS, initial_commands, raft_params, seed.child("registry"));
+        let raft_params = cluster_store::Params::default();
+        let cluster_store =
+            ClusterStoreReplicas::new(numbers, VOTERS, initial_commands, raft_params, seed.child("registry"));
         let node = |(number, region): &(NodeNumber, RegionCode)| {
             let peers = Arc::new(Peers::new(*number, &node_regions, &regions, &clock));
             (*number, Node::new(*number, *region, setup.queue_limits, peers))
@@ -222,7 +222,7 @@ impl World {
             clock,
             regions,
             network,
-            registry,
+            cluster_store,
             nodes,
             node_regions,
             events_for_paused_nodes: BTreeMap::new(),
@@ -271,7 +271,7 @@ impl World {
                 None => {
                     let number = event.node();
                     self.dispatch(event);
-                    self.process_registry_writes_and_gossip_changes(number);
+                    self.process_cluster_store_writes_and_gossip_changes(number);
                 }
             }
         }

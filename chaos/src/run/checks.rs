@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use super::resources::{self, NodeResources};
 use super::state::RunState;
 use super::target::Targets;
-use super::{Context, RunError, registry, writes};
+use super::{Context, RunError, cluster_store, writes};
 use crate::record::Writes;
 use crate::scenario::{Load, Scenario};
 
@@ -82,7 +82,7 @@ pub(super) async fn check_writes(
 ///
 /// # Errors
 /// [`CallError`] if the API does not answer.
-pub(super) async fn check_registry(
+pub(super) async fn check_cluster_store(
     context: &Context<'_>,
     state: &mut RunState,
     at: Duration,
@@ -90,7 +90,7 @@ pub(super) async fn check_registry(
 ) -> Result<(), CallError> {
     let app = &context.options.scratch_app;
     for acknowledged in writer.join_all().await {
-        for verdict in registry::check(&context.client, app, &acknowledged).await? {
+        for verdict in cluster_store::check(&context.client, app, &acknowledged).await? {
             state.check(at, verdict);
         }
     }

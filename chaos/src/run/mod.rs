@@ -6,6 +6,7 @@
 
 mod checks;
 mod client;
+mod cluster_store;
 mod context;
 mod counts;
 mod error;
@@ -15,7 +16,6 @@ mod load;
 mod lost_nodes;
 mod observe;
 mod pace;
-mod registry;
 mod resources;
 mod state;
 mod step;
@@ -67,7 +67,7 @@ pub async fn run(
     let client = Client::internal(&cluster.api.url, &cluster.api.token);
     let targets = target::find(&client, &scenario.loads).await?;
     let clients = load::clients(&scenario.loads, &targets)?;
-    registry::make_app(&client, &options.scratch_app).await?;
+    cluster_store::make_app(&client, &options.scratch_app).await?;
     let resources_before = resources::read(&cluster.nodes)?;
     let logs = counts::Logs::before_load(&cluster.nodes)?;
     let mut state = state_before(cluster, scenario, &targets);
@@ -76,8 +76,8 @@ pub async fn run(
 
     let context = Context { client, cluster, scenario, options, targets, began: Instant::now() };
     let began_us = skein_events::now_us();
-    let mut registry_writer = JoinSet::new();
-    registry_writer.spawn(registry::write(
+    let mut cluster_store_writer = JoinSet::new();
+    cluster_store_writer.spawn(cluster_store::write(
         context.client.clone(),
         context.options.scratch_app.clone(),
         context.began,
@@ -93,7 +93,7 @@ pub async fn run(
         explain::explanation(&context.client, apis, &id, context.options.time_text).await.lines
     };
     let writes = checks::check_writes(&mut state, at, scenario, &context.targets, explain).await;
-    checks::check_registry(&context, &mut state, at, registry_writer).await?;
+    checks::check_cluster_store(&context, &mut state, at, cluster_store_writer).await?;
     checks::check_resources(&context, &mut state, at, &resources_before).await?;
     let client = context.client.clone();
     let mut record = record(context, state, writes, counts);

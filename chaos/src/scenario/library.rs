@@ -136,8 +136,8 @@ mod tests {
 
     #[test]
     fn every_file_is_built_in_and_valid() {
-        let folder = concat!(env!("CARGO_MANIFEST_DIR"), "/scenarios");
-        let files = std::fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().file_name());
+        let directory = concat!(env!("CARGO_MANIFEST_DIR"), "/scenarios");
+        let files = std::fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().file_name());
         let mut files: Vec<String> = files
             .map(|name| {
                 name.to_str().unwrap().strip_suffix(".toml").expect("a scenario is a .toml").to_owned()

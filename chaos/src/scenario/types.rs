@@ -119,11 +119,11 @@ impl AppSpec {
     /// The same app, which keeps the ids of writes.
     #[must_use]
     pub fn with_writes(mut self, place: &WritesPlace) -> Self {
-        let (folder, mount) = match place {
+        let (directory, mount) = match place {
             WritesPlace::Volume => ("/data", "[[mounts]]\nsource = \"data\"\ndestination = \"/data\"\n"),
-            WritesPlace::Folder(folder) => (folder.as_str(), ""),
+            WritesPlace::Directory(directory) => (directory.as_str(), ""),
         };
-        self.config.push_str(&format!("WRITES_FOLDER = {folder:?}\n{mount}"));
+        self.config.push_str(&format!("WRITES_FOLDER = {directory:?}\n{mount}"));
         self
     }
 }
@@ -133,7 +133,7 @@ impl AppSpec {
 pub enum WritesPlace {
     Volume,
     /// In a directory of this host, which all Machines can use.
-    Folder(String),
+    Directory(String),
 }
 
 /// Requests at a steady rate.

@@ -83,7 +83,7 @@ keys! {
     /// The region or Machine that is started for a waiting request.
     AUTOSTART = "skein.autostart";
     /// The version of the cluster view that the decision was based on.
-    SNAPSHOT_VERSION = "skein.snapshot.version";
+    CLUSTER_VIEW_VERSION = "skein.snapshot.version";
     /// The code of the proxy's error response, or of the reason why a Machine's node refused the request.
     ERROR_CODE = "skein.error.code";
 }

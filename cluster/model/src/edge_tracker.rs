@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use imbl::OrdMap;
 
+use crate::cluster_view::NodeFacts;
 use crate::edges::{Edge, EdgeReport, Edges, KnownEdge, NameServer, Unready};
 use crate::facts::{Facts, OPERATIONS_LEVEL, is_placeholder};
 use crate::id::NodeNumber;
-use crate::snapshot::NodeFacts;
 
 /// A node whose heartbeat is older than this is silent. Gossip has one every 500 ms, and allows for the
 /// longer gaps of a large cluster in the age.

@@ -168,7 +168,7 @@ text_id!(VolumeName, "volume name", "use 1 to 30 letters, digits and underscores
 text_id!(
     /// The id of a volume, for example `vol_01hmx5q9`. It is used as a directory name.
     VolumeId, "volume id", "it begins with vol_, and 8 to 40 lower-case letters and digits follow",
-    |v| v.strip_prefix("vol_").is_some_and(is_folder_name)
+    |v| v.strip_prefix("vol_").is_some_and(is_directory_name)
 );
 
 text_id!(
@@ -176,17 +176,17 @@ text_id!(
     /// name, and ends with the number of the node that stores the snapshot.
     SnapshotId, "snapshot id", "it begins with vs_, and 27 or more lower-case letters and digits follow",
     |v| v.strip_prefix("vs_").is_some_and(|rest| {
-        is_folder_name(rest) && rest.get(ulid::ULID_LEN..).is_some_and(|node| node.parse::<u32>().is_ok())
+        is_directory_name(rest) && rest.get(ulid::ULID_LEN..).is_some_and(|node| node.parse::<u32>().is_ok())
     })
 );
 
-fn is_folder_name(text: &str) -> bool {
+fn is_directory_name(text: &str) -> bool {
     (8..=40).contains(&text.len()) && text.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit())
 }
 
 /// Text from the wall clock (milliseconds since the Unix epoch) and random bits. Newer strings sort after older
 /// ones.
-fn folder_name(unix_ms: u64, rng: &mut impl crate::Random) -> String {
+fn directory_name(unix_ms: u64, rng: &mut impl crate::Random) -> String {
     let random = (u128::from(rng.next_u64()) << 64) | u128::from(rng.next_u64());
     Ulid::from_parts(unix_ms, random).to_string().to_lowercase()
 }
@@ -206,7 +206,7 @@ impl std::borrow::Borrow<str> for VolumeId {
 impl VolumeId {
     /// Generates an id from the wall clock (milliseconds since the Unix epoch) and random bits.
     pub fn generate(unix_ms: u64, rng: &mut impl crate::Random) -> Self {
-        Self(format!("vol_{}", folder_name(unix_ms, rng)).into())
+        Self(format!("vol_{}", directory_name(unix_ms, rng)).into())
     }
 }
 
@@ -214,7 +214,7 @@ impl SnapshotId {
     /// Generates an id from the node's number, the wall clock (milliseconds since the Unix epoch) and random
     /// bits.
     pub fn generate(node: NodeNumber, unix_ms: u64, rng: &mut impl crate::Random) -> Self {
-        Self(format!("vs_{}{node}", folder_name(unix_ms, rng)).into())
+        Self(format!("vs_{}{node}", directory_name(unix_ms, rng)).into())
     }
 
     pub fn node(&self) -> NodeNumber {

@@ -90,7 +90,8 @@ pub struct PinnedImage {
     pub digest: Digest,
     /// Whether it is a packed directory, which runs over the server's own programs.
     #[serde(default)]
-    pub is_folder: bool,
+    #[serde(rename = "is_folder")]
+    pub is_directory: bool,
     /// The image's `STOPSIGNAL`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stop_signal: Option<String>,

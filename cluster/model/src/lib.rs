@@ -9,6 +9,7 @@
 pub mod age;
 pub mod attr;
 pub mod build;
+pub mod cluster_view;
 pub mod code;
 pub mod codec;
 pub mod disk;
@@ -38,7 +39,6 @@ pub mod sampling;
 pub mod service;
 pub mod sixpn;
 pub mod slot_reservations;
-pub mod snapshot;
 pub mod suspicion;
 pub mod tls;
 pub mod udp;

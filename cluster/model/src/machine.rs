@@ -274,7 +274,7 @@ pub const PROCESS_GROUP_KEY: &str = "fly_process_group";
 /// its own. Only the cluster's operator can set this key and the two below.
 pub const EXTERNAL_KEY: &str = "skein_external";
 /// The metadata key for the working directory of a Machine's process.
-pub const FOLDER_KEY: &str = "skein_folder";
+pub const DIRECTORY_KEY: &str = "skein_folder";
 /// The metadata key for the `PATH` of the process. Default: the node's own `PATH`.
 pub const PATH_KEY: &str = "skein_path";
 /// The metadata key for the id of the deploy that has created or updated a Machine.

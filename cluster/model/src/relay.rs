@@ -6,26 +6,26 @@
 
 use std::time::Duration;
 
+use crate::cluster_view::ClusterView;
 use crate::id::NodeNumber;
 use crate::region::{RegionCode, Regions};
-use crate::snapshot::Snapshot;
 use crate::suspicion::Proximity;
 
 /// The intermediate node for requests and packets to `to`: the best node by [`rank`] among those that
 /// respond. Returns `None` if `to` is dead, no other node responds, or an intermediate node recently failed
 /// to reach `to`.
 pub fn via(
-    snapshot: &Snapshot,
+    cluster_view: &ClusterView,
     proximity: &dyn Proximity,
     regions: &Regions,
     own: NodeNumber,
     to: NodeNumber,
 ) -> Option<NodeNumber> {
-    let target = snapshot.nodes.get(&to).filter(|node| node.alive && proximity.has_relay(to))?;
-    let candidates = snapshot.nodes.iter().filter(|(number, node)| {
+    let target = cluster_view.nodes.get(&to).filter(|node| node.alive && proximity.has_relay(to))?;
+    let candidates = cluster_view.nodes.iter().filter(|(number, node)| {
         **number != own && **number != to && node.alive && !proximity.suspect(**number)
     });
-    let own_region = snapshot.nodes.get(&own).map_or(target.record.region, |node| node.record.region);
+    let own_region = cluster_view.nodes.get(&own).map_or(target.record.region, |node| node.record.region);
     let ends = [own_region, target.record.region];
     let ranks =
         candidates.map(|(number, node)| rank((*number, node.record.region), ends, proximity, regions));
@@ -34,8 +34,8 @@ pub fn via(
 
 /// Whether both this node and an intermediate node recently failed to reach `to`, although gossip considers
 /// it alive. New requests can then skip the node without trying it.
-pub fn is_out_of_reach(snapshot: &Snapshot, proximity: &dyn Proximity, to: NodeNumber) -> bool {
-    let is_alive = || snapshot.nodes.get(&to).is_some_and(|node| node.alive);
+pub fn is_out_of_reach(cluster_view: &ClusterView, proximity: &dyn Proximity, to: NodeNumber) -> bool {
+    let is_alive = || cluster_view.nodes.get(&to).is_some_and(|node| node.alive);
     proximity.suspect(to) && !proximity.has_relay(to) && is_alive()
 }
 
@@ -58,7 +58,7 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use crate::snapshot::{Changes, fold};
+    use crate::cluster_view::{Changes, fold};
     use crate::testing;
 
     /// Node 1 is the edge, in iad. The listed nodes are suspect.
@@ -73,9 +73,9 @@ mod tests {
         }
     }
 
-    fn snapshot(dead: &[u32]) -> Snapshot {
+    fn cluster_view(dead: &[u32]) -> ClusterView {
         let regions = ["iad", "nrt", "lhr", "fra"];
-        let nodes = (1..).zip(regions).map(|(number, region)| crate::snapshot::NodeFacts {
+        let nodes = (1..).zip(regions).map(|(number, region)| crate::cluster_view::NodeFacts {
             trouble: None,
             disk: None,
             edge: None,
@@ -86,12 +86,13 @@ mod tests {
             confirmed: Arc::default(),
             machines: imbl::OrdMap::new(),
         });
-        fold(&Snapshot::default(), Changes { nodes: nodes.collect(), ..Changes::default() })
+        fold(&ClusterView::default(), Changes { nodes: nodes.collect(), ..Changes::default() })
     }
 
     fn via_to_4(dead: &[u32], suspect: &[u32]) -> Option<u32> {
         let proximity = TestProximity(suspect.to_vec());
-        via(&snapshot(dead), &proximity, &Regions::default(), NodeNumber(1), NodeNumber(4)).map(|node| node.0)
+        via(&cluster_view(dead), &proximity, &Regions::default(), NodeNumber(1), NodeNumber(4))
+            .map(|node| node.0)
     }
 
     #[test]

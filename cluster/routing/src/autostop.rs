@@ -9,10 +9,10 @@
 //!
 //! Source: `launch/autostop-autostart` and `reference/fly-proxy-autostop-autostart` of `superfly/docs`.
 
+use skein_model::cluster_view::{ClusterView, MachineView};
 use skein_model::machine::{Autostop, MachineConfig, Service};
 use skein_model::region::RegionCode;
 use skein_model::service::PublicPort;
-use skein_model::snapshot::{MachineView, Snapshot};
 
 pub mod decider;
 pub mod start;
@@ -69,8 +69,8 @@ pub fn can_autostart(config: &MachineConfig) -> bool {
 }
 
 /// Whether the Machine's node can start or stop it now: the node is alive and not draining.
-fn node_can_act(machine: &MachineView, snapshot: &Snapshot) -> bool {
-    snapshot.nodes.get(&machine.node).is_some_and(|node| node.alive && !node.record.draining)
+fn node_can_act(machine: &MachineView, cluster_view: &ClusterView) -> bool {
+    cluster_view.nodes.get(&machine.node).is_some_and(|node| node.alive && !node.record.draining)
 }
 
 #[cfg(test)]

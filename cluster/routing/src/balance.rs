@@ -23,13 +23,13 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use skein_model::age::MAX_FRESH_AGE;
+use skein_model::cluster_view::{AppView, ClusterView, MachineView};
 use skein_model::id::{MachineId, NodeNumber};
 use skein_model::load::{Limits, LoadClass};
 use skein_model::machine::MachineState;
 use skein_model::random::Random;
 use skein_model::region::{RegionCode, Regions};
 use skein_model::service::PublicPort;
-use skein_model::snapshot::{AppView, MachineView, Snapshot};
 use skein_model::suspicion::Proximity;
 use smallvec::SmallVec;
 
@@ -124,7 +124,7 @@ type Remaining<'c, 'a> = SmallVec<[&'c Candidate<'a>; 8]>;
 /// Evaluates every Machine of an app for a request on `port`.
 pub fn verdicts<'a>(
     app: &'a AppView,
-    snapshot: &Snapshot,
+    cluster_view: &ClusterView,
     port: impl Into<PublicPort>,
     constraint: &Constraint,
     proximity: &dyn Proximity,
@@ -148,7 +148,7 @@ pub fn verdicts<'a>(
         if !machine.record.healthy {
             return Err(PassedOver::Unhealthy);
         }
-        let node = snapshot.nodes.get(&machine.node);
+        let node = cluster_view.nodes.get(&machine.node);
         if node.is_some_and(|node| node.record.draining) {
             return Err(PassedOver::Draining);
         }

@@ -27,7 +27,7 @@ const TARGET_UNREACHABLE: &str = "the relaying node can't reach it";
 /// Nodes before 0.4.0 give this answer for messages of the cluster store too.
 const NOT_RELAYED: &str = "this type of query can't be relayed";
 /// The leader keeps sending heartbeats to a dead node, and must not ask the whole cluster to relay each of them.
-const MAX_REGISTRY_RELAYS: usize = 3;
+const MAX_CLUSTER_STORE_RELAYS: usize = 3;
 /// The pause before all relaying nodes are tried again.
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
@@ -43,7 +43,11 @@ impl Backhaul {
                 // Other nodes may not reach the peer either, and the peer may only be slow. After half of
                 // the time, no further node is tried, so that time remains for the direct path.
                 let relay_until = deadline - timeout / 2;
-                let most = if matches!(query, Query::Registry(_)) { MAX_REGISTRY_RELAYS } else { usize::MAX };
+                let most = if matches!(query, Query::ClusterStore(_)) {
+                    MAX_CLUSTER_STORE_RELAYS
+                } else {
+                    usize::MAX
+                };
                 for via in self.relay_candidates(to).into_iter().take(most) {
                     if clock::now() > relay_until {
                         break;
@@ -260,9 +264,9 @@ async fn reply(mut stream: FrameStream, priority: Priority, answer: Result<Bytes
 
 fn priority(query: &Query) -> Priority {
     match query {
-        Query::Registry(message) if message.len() > SMALL_BYTES => Priority::Bulk,
-        Query::Blob { .. } | Query::Archive { .. } | Query::BackupFolder(_) => Priority::Bulk,
-        Query::Registry(_)
+        Query::ClusterStore(message) if message.len() > SMALL_BYTES => Priority::Bulk,
+        Query::Blob { .. } | Query::Archive { .. } | Query::BackupDirectory(_) => Priority::Bulk,
+        Query::ClusterStore(_)
         | Query::Ping
         | Query::Restarting
         | Query::Version

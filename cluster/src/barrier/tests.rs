@@ -1,8 +1,8 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
+use skein_model::cluster_view::{Changes, NodeFacts, fold};
 use skein_model::facts::Facts;
-use skein_model::snapshot::{Changes, NodeFacts, fold};
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
@@ -10,13 +10,13 @@ use super::*;
 use crate::gossip::net::{Net, config as gossip_config, node, record, until};
 use crate::gossip::{Gossip, Members, Membership as _};
 use crate::publish::{self, Inputs};
-use crate::published_snapshot::{self, SnapshotPublisher};
+use crate::published_view::{self, ClusterViewPublisher};
 
 fn versions_of(node: u32, version: u64, applied: u64) -> NodeVersions {
     NodeVersions { node: NodeNumber(node), generation: 1, version, applied }
 }
 
-fn snapshot(applied: u64, nodes: &[(u32, u64, bool)]) -> Snapshot {
+fn cluster_view(applied: u64, nodes: &[(u32, u64, bool)]) -> ClusterView {
     let facts = |(number, version, alive): &(u32, u64, bool)| NodeFacts {
         trouble: None,
         disk: None,
@@ -30,10 +30,10 @@ fn snapshot(applied: u64, nodes: &[(u32, u64, bool)]) -> Snapshot {
     };
     let changes = Changes {
         nodes: nodes.iter().map(facts).collect(),
-        registry: Some((applied, Arc::new(Facts::default()))),
+        cluster_store: Some((applied, Arc::new(Facts::default()))),
         ..Changes::default()
     };
-    fold(&Snapshot::default(), changes)
+    fold(&ClusterView::default(), changes)
 }
 
 fn in_five_seconds() -> Instant {
@@ -43,7 +43,7 @@ fn in_five_seconds() -> Instant {
 /// The other nodes, each with its cluster view. A node that is missing here cannot be reached.
 #[derive(Default)]
 struct Peers {
-    nodes: BTreeMap<NodeNumber, (NodeVersions, SnapshotReader)>,
+    nodes: BTreeMap<NodeNumber, (NodeVersions, ClusterViewReader)>,
     /// How many of the next calls of `version` fail.
     failures: Mutex<u32>,
 }
@@ -76,22 +76,22 @@ fn removed_node_is_skipped() {
     // The numbers up to 3 were assigned, but the cluster store has no node, so node 3 was removed.
     let counters = skein_model::facts::Counters { node: 3, ..Default::default() };
     let removed = Facts::from_facts([skein_model::facts::Fact::Counters(counters)]);
-    let changes = Changes { registry: Some((4, Arc::new(removed))), ..Changes::default() };
-    let snapshot = fold(&snapshot(3, &[(3, 1, true)]), changes);
-    assert_eq!(check_seen(&snapshot, &[versions_of(3, 9, 4)]), Ok(()));
+    let changes = Changes { cluster_store: Some((4, Arc::new(removed))), ..Changes::default() };
+    let cluster_view = fold(&cluster_view(3, &[(3, 1, true)]), changes);
+    assert_eq!(check_seen(&cluster_view, &[versions_of(3, 9, 4)]), Ok(()));
     assert_eq!(
-        check_seen(&snapshot, &[versions_of(4, 1, 4)]).unwrap_err().nodes,
+        check_seen(&cluster_view, &[versions_of(4, 1, 4)]).unwrap_err().nodes,
         [NodeNumber(4)].map(|number| NodeLabel::new(number, None)),
         "not admitted yet"
     );
 }
 
 #[test]
-fn missing_node_states_and_registry_entries_are_reported() {
-    let snapshot = snapshot(4, &[(1, 5, true), (2, 5, true)]);
-    assert_eq!(check_seen(&snapshot, &[versions_of(1, 5, 4), versions_of(2, 4, 0)]), Ok(()));
+fn missing_node_states_and_cluster_store_entries_are_reported() {
+    let cluster_view = cluster_view(4, &[(1, 5, true), (2, 5, true)]);
+    assert_eq!(check_seen(&cluster_view, &[versions_of(1, 5, 4), versions_of(2, 4, 0)]), Ok(()));
     let missing = check_seen(
-        &snapshot,
+        &cluster_view,
         &[versions_of(1, 6, 9), NodeVersions { generation: 2, ..versions_of(2, 1, 0) }, versions_of(3, 1, 0)],
     )
     .unwrap_err();
@@ -104,25 +104,25 @@ fn missing_node_states_and_registry_entries_are_reported() {
         "has not seen node 1's latest state, node 2's latest state, node 3's latest state nor cluster store entry 9 (it is at 4)"
     );
     assert_eq!(
-        check_seen(&snapshot, &[versions_of(1, 1, 5)]).unwrap_err().to_string(),
+        check_seen(&cluster_view, &[versions_of(1, 1, 5)]).unwrap_err().to_string(),
         "has not seen cluster store entry 5 (it is at 4)"
     );
 }
 
 #[tokio::test(start_paused = true)]
-async fn wait_ends_with_the_first_complete_snapshot() {
-    let (publisher, reader) = published_snapshot::channel(snapshot(0, &[]));
+async fn wait_ends_with_the_first_complete_cluster_view() {
+    let (publisher, reader) = published_view::channel(cluster_view(0, &[]));
     let deadline = in_five_seconds();
     let required = [versions_of(1, 3, 2)];
     let wait = wait_until_seen(&reader, &required, deadline);
     tokio::pin!(wait);
-    let mut publish_and_poll = async |publisher: &SnapshotPublisher, next: Snapshot| {
+    let mut publish_and_poll = async |publisher: &ClusterViewPublisher, next: ClusterView| {
         publisher.publish(next);
         time::timeout(Duration::from_millis(1), &mut wait).await
     };
-    assert!(publish_and_poll(&publisher, snapshot(2, &[(1, 2, true)])).await.is_err());
-    assert!(publish_and_poll(&publisher, snapshot(1, &[(1, 3, true)])).await.is_err());
-    assert_eq!(publish_and_poll(&publisher, snapshot(2, &[(1, 4, true)])).await, Ok(Ok(())));
+    assert!(publish_and_poll(&publisher, cluster_view(2, &[(1, 2, true)])).await.is_err());
+    assert!(publish_and_poll(&publisher, cluster_view(1, &[(1, 3, true)])).await.is_err());
+    assert_eq!(publish_and_poll(&publisher, cluster_view(2, &[(1, 4, true)])).await, Ok(Ok(())));
 
     let missing = wait_until_seen(&reader, &[versions_of(1, 9, 0)], in_five_seconds()).await.unwrap_err();
     assert_eq!(missing.nodes, [NodeNumber(1)].map(|number| NodeLabel::new(number, None)));
@@ -130,10 +130,10 @@ async fn wait_ends_with_the_first_complete_snapshot() {
 
 #[tokio::test(start_paused = true)]
 async fn barrier_waits_for_live_nodes_only() {
-    let with_node_2_at = |version| snapshot(3, &[(1, 5, true), (2, version, true), (3, 9, false)]);
-    let (publisher, reader) = published_snapshot::channel(with_node_2_at(1));
+    let with_node_2_at = |version| cluster_view(3, &[(1, 5, true), (2, version, true), (3, 9, false)]);
+    let (publisher, reader) = published_view::channel(with_node_2_at(1));
     let (remote_publisher, remote_reader) =
-        published_snapshot::channel(snapshot(2, &[(1, 4, true), (2, 7, true)]));
+        published_view::channel(cluster_view(2, &[(1, 4, true), (2, 7, true)]));
     let peers = Peers {
         nodes: BTreeMap::from([(NodeNumber(2), (versions_of(2, 7, 2), remote_reader))]),
         failures: Mutex::new(3),
@@ -147,16 +147,16 @@ async fn barrier_waits_for_live_nodes_only() {
         time::timeout(Duration::from_secs(1), &mut run).await.is_err(),
         "node 2 lacks the state of node 1"
     );
-    remote_publisher.publish(snapshot(3, &[(1, 5, true), (2, 7, true)]));
+    remote_publisher.publish(cluster_view(3, &[(1, 5, true), (2, 7, true)]));
     assert_eq!(run.await, Ok(vec![versions_of(1, 5, 3), versions_of(2, 7, 2)]));
 }
 
 #[tokio::test(start_paused = true)]
 async fn nodes_that_are_behind_at_the_deadline_are_named() {
     let (_publisher, reader) =
-        published_snapshot::channel(snapshot(3, &[(1, 5, true), (2, 7, true), (3, 1, true)]));
+        published_view::channel(cluster_view(3, &[(1, 5, true), (2, 7, true), (3, 1, true)]));
     let (_remote_publisher, remote_reader) =
-        published_snapshot::channel(snapshot(3, &[(2, 7, true), (3, 1, true)]));
+        published_view::channel(cluster_view(3, &[(2, 7, true), (3, 1, true)]));
     let up_to_date = |node, version| (NodeNumber(node), (versions_of(node, version, 2), reader.clone()));
     let nodes = BTreeMap::from([up_to_date(3, 1), (NodeNumber(2), (versions_of(2, 7, 2), remote_reader))]);
     let peers = Peers { nodes, ..Peers::default() };
@@ -176,26 +176,26 @@ async fn nodes_that_are_behind_at_the_deadline_are_named() {
 
 #[tokio::test(start_paused = true)]
 async fn node_that_dies_during_the_barrier_is_left_out() {
-    let (publisher, reader) = published_snapshot::channel(snapshot(3, &[(1, 5, true), (2, 7, true)]));
+    let (publisher, reader) = published_view::channel(cluster_view(3, &[(1, 5, true), (2, 7, true)]));
     let peers = Peers::default();
     let deadline = in_five_seconds();
     let run = run(&reader, versions_of(1, 5, 3), &peers, deadline);
     tokio::pin!(run);
     assert!(time::timeout(Duration::from_secs(1), &mut run).await.is_err());
-    publisher.publish(snapshot(3, &[(1, 5, true), (2, 7, false)]));
+    publisher.publish(cluster_view(3, &[(1, 5, true), (2, 7, false)]));
     assert_eq!(run.await, Ok(vec![versions_of(1, 5, 3)]));
 }
 
 #[tokio::test(start_paused = true)]
 async fn version_of_a_node_that_dies_before_it_gossips_is_not_awaited() {
-    let (publisher, reader) = published_snapshot::channel(snapshot(3, &[(1, 5, true), (2, 7, true)]));
+    let (publisher, reader) = published_view::channel(cluster_view(3, &[(1, 5, true), (2, 7, true)]));
     let nodes = BTreeMap::from([(NodeNumber(2), (versions_of(2, 8, 4), reader.clone()))]);
     let peers = Peers { nodes, ..Peers::default() };
     let run = run(&reader, versions_of(1, 5, 3), &peers, in_five_seconds());
     tokio::pin!(run);
     for applied in [3, 4] {
         assert!(time::timeout(Duration::from_millis(1_500), &mut run).await.is_err());
-        publisher.publish(snapshot(applied, &[(1, 5, true), (2, 7, false)]));
+        publisher.publish(cluster_view(applied, &[(1, 5, true), (2, 7, false)]));
     }
     run.await.unwrap();
 }
@@ -203,8 +203,8 @@ async fn version_of_a_node_that_dies_before_it_gossips_is_not_awaited() {
 /// A node with gossip and a publisher.
 struct TestNode {
     gossip: Gossip,
-    reader: SnapshotReader,
-    registry: watch::Sender<(u64, Arc<Facts>)>,
+    reader: ClusterViewReader,
+    cluster_store: watch::Sender<(u64, Arc<Facts>)>,
 }
 
 /// Queries nodes in the same process.
@@ -232,7 +232,7 @@ impl BarrierPeers for Direct {
 impl TestNode {
     async fn versions(&self, node: NodeNumber) -> NodeVersions {
         let (generation, version) = self.gossip.own_version().await.unwrap();
-        let applied = self.registry.borrow().0;
+        let applied = self.cluster_store.borrow().0;
         NodeVersions { node, generation, version, applied }
     }
 }
@@ -243,14 +243,15 @@ async fn all_nodes_have_a_change_after_the_barrier() {
     let net = Net::new();
     let mut tasks = JoinSet::new();
     let test_node = |gossip: Gossip| {
-        let registry = watch::Sender::new((1, Arc::new(Facts::default())));
-        let (publisher, reader) = published_snapshot::channel(Snapshot::default());
+        let cluster_store = watch::Sender::new((1, Arc::new(Facts::default())));
+        let (publisher, reader) = published_view::channel(ClusterView::default());
         let configs = mpsc::channel(1).1;
         let members = gossip.members();
-        let registry_facts = registry.subscribe();
-        let inputs = Inputs { members, registry: registry_facts, cached_configs: Vec::new(), configs };
+        let cluster_store_facts = cluster_store.subscribe();
+        let inputs =
+            Inputs { members, cluster_store: cluster_store_facts, cached_configs: Vec::new(), configs };
         tasks.spawn(publish::run(inputs, publisher, Arc::default(), CancellationToken::new()));
-        TestNode { gossip, reader, registry }
+        TestNode { gossip, reader, cluster_store }
     };
     let tick = gossip_config(1, 1).tick;
     let nodes: Arc<Vec<TestNode>> = Arc::new(net.cluster(4, tick).into_iter().map(test_node).collect());
@@ -268,10 +269,10 @@ async fn all_nodes_have_a_change_after_the_barrier() {
     for id in 0..20u64 {
         let node = &nodes[id as usize % 4];
         node.gossip.set_machine(&record(id)).unwrap();
-        node.registry.send_modify(|(applied, _)| *applied += 1);
+        node.cluster_store.send_modify(|(applied, _)| *applied += 1);
         for node in nodes.iter() {
-            let applied = nodes.iter().map(|node| node.registry.borrow().0).max().unwrap();
-            node.registry.send_modify(|(own_applied, _)| *own_applied = applied);
+            let applied = nodes.iter().map(|node| node.cluster_store.borrow().0).max().unwrap();
+            node.cluster_store.send_modify(|(own_applied, _)| *own_applied = applied);
         }
         let own = nodes[0].versions(NodeNumber(1)).await;
         run(&nodes[0].reader, own, &peers, in_five_seconds()).await.unwrap();

@@ -103,14 +103,14 @@ impl RootCa {
     ///
     /// # Errors
     /// [`RootError::Unusable`] if a file is missing or damaged.
-    pub fn load(folder: &Path) -> Result<Self, RootError> {
+    pub fn load(directory: &Path) -> Result<Self, RootError> {
         let certificate =
-            CertificateDer::from_pem_file(folder.join(Self::CERTIFICATE_FILE)).map_err(unusable)?;
-        Self::from_der(certificate, std::fs::read(folder.join(KEY_FILE)).map_err(unusable)?)
+            CertificateDer::from_pem_file(directory.join(Self::CERTIFICATE_FILE)).map_err(unusable)?;
+        Self::from_der(certificate, std::fs::read(directory.join(KEY_FILE)).map_err(unusable)?)
     }
 
     /// Writes the certificate and the key, which only the owner can read, to an empty directory.
-    pub fn save(&self, folder: &Path) -> std::io::Result<()> {
+    pub fn save(&self, directory: &Path) -> std::io::Result<()> {
         let pem = certificate_pem(&self.certificate);
         let files = [
             (Self::CERTIFICATE_FILE, 0o644, pem.as_bytes()),
@@ -121,7 +121,7 @@ impl RootCa {
                 .write(true)
                 .create_new(true)
                 .mode(mode)
-                .open(folder.join(name))?;
+                .open(directory.join(name))?;
             file.write_all(bytes).and_then(|()| file.sync_all())
         })
     }

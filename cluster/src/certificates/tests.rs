@@ -8,7 +8,7 @@ use ulid::Ulid;
 
 use super::*;
 
-pub(super) fn registry(base: &str, authority: Option<AppAuthority>) -> Facts {
+pub(super) fn cluster_store(base: &str, authority: Option<AppAuthority>) -> Facts {
     let settings = Settings {
         cluster: Ulid(1),
         base_domain: base.into(),
@@ -43,8 +43,8 @@ impl Edge {
     }
 }
 
-fn edge(registry: Facts, key: &DataKey) -> Edge {
-    Edge(LocalCertificates::new(key.clone()), registry)
+fn edge(cluster_store: Facts, key: &DataKey) -> Edge {
+    Edge(LocalCertificates::new(key.clone()), cluster_store)
 }
 
 /// Returns the reason why a client that trusts the root rejects the certificate for this name.
@@ -69,7 +69,7 @@ fn is_trusted(root: &RootCa, key: &CertifiedKey, name: &str) -> bool {
 fn every_edge_issues_certificates_for_exact_names_under_the_same_root() {
     let root = RootCa::generate("localhost").unwrap();
     let key = DataKey::generate();
-    let state = registry("localhost", Some(root.seal(&key)));
+    let state = cluster_store("localhost", Some(root.seal(&key)));
     // The second edge has loaded the cluster store from a snapshot, like a node that joined later.
     let first_edge = edge(state.clone(), &key);
     let second_edge = edge(Facts::from_facts(state.facts()), &key);
@@ -93,7 +93,7 @@ fn root_is_limited_to_names_below_the_base_domain() {
         let root = RootCa::generate(base).unwrap();
         let reopened =
             RootCa::decrypt(&root.seal(&DataKey::from_bytes([1; 32])), &DataKey::from_bytes([1; 32]));
-        let edge = edge(registry(base, None), &DataKey::generate());
+        let edge = edge(cluster_store(base, None), &DataKey::generate());
         // The root opened from the cluster store must behave in the same way.
         for root in [root, reopened.unwrap()] {
             let certify = |name: &str| edge.0.load_key(root.certify(name).unwrap()).unwrap().key;
@@ -112,15 +112,15 @@ fn no_local_certificate_for_public_domains_or_without_a_usable_root() {
     let root = RootCa::generate("localhost").unwrap();
     let key = DataKey::generate();
     let sealed = root.seal(&key);
-    let public = edge(registry("example.com", Some(sealed.clone())), &key);
+    let public = edge(cluster_store("example.com", Some(sealed.clone())), &key);
     assert!(public.certificate("hello.example.com").unwrap().is_none());
-    assert!(edge(registry("localhost", None), &key).certificate("hello.localhost").unwrap().is_none());
-    let wrong_key = edge(registry("localhost", Some(sealed.clone())), &DataKey::generate());
+    assert!(edge(cluster_store("localhost", None), &key).certificate("hello.localhost").unwrap().is_none());
+    let wrong_key = edge(cluster_store("localhost", Some(sealed.clone())), &DataKey::generate());
     assert!(matches!(wrong_key.certificate("hello.localhost"), Err(RootError::Sealed(_))));
     // The key of another root, encrypted with the same data key.
     let other = RootCa::generate("localhost").unwrap().seal(&key);
     let swapped = AppAuthority { key: other.key, ..sealed };
-    let mixed = edge(registry("localhost", Some(swapped)), &key);
+    let mixed = edge(cluster_store("localhost", Some(swapped)), &key);
     assert!(matches!(mixed.certificate("hello.localhost"), Err(RootError::Unusable(_))));
 }
 
@@ -129,7 +129,7 @@ fn facts_contain_no_plain_text_key_of_the_root() {
     let root = RootCa::generate("localhost").unwrap();
     let key = DataKey::generate();
     let secret = root.secret();
-    let facts = registry("localhost", Some(root.seal(&key))).facts();
+    let facts = cluster_store("localhost", Some(root.seal(&key))).facts();
     let bytes: Vec<u8> = facts.iter().flat_map(skein_model::codec::encode).collect();
     assert!(bytes.windows(root.certificate().len()).any(|window| window == root.certificate()));
     assert!(!bytes.windows(secret.len()).any(|window| *window == secret));
@@ -139,7 +139,7 @@ fn facts_contain_no_plain_text_key_of_the_root() {
 fn self_signed_certificate_is_cached_and_not_trusted() {
     let root = RootCa::generate("localhost").unwrap();
     let key = DataKey::generate();
-    let edge = edge(registry("localhost", Some(root.seal(&key))), &key);
+    let edge = edge(cluster_store("localhost", Some(root.seal(&key))), &key);
     let issued = edge.0.self_signed().unwrap();
     assert!(Arc::ptr_eq(&issued, &edge.0.self_signed().unwrap()));
     assert!(!is_trusted(&root, &issued, "hello.localhost"));
@@ -149,7 +149,7 @@ fn self_signed_certificate_is_cached_and_not_trusted() {
 fn certificate_is_renewed_in_the_last_third_of_its_lifetime() {
     let root = RootCa::generate("localhost").unwrap();
     let key = DataKey::generate();
-    let edge = edge(registry("localhost", None), &key);
+    let edge = edge(cluster_store("localhost", None), &key);
     let mut cached = edge.0.load_key(root.certify("hello.localhost").unwrap()).unwrap();
     assert!(cached.is_fresh());
     cached.not_after_ms -= 20 * 24 * 3600 * 1000;

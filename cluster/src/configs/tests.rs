@@ -2,13 +2,13 @@ use std::collections::VecDeque;
 use std::sync::Mutex;
 
 use proptest::prelude::*;
+use skein_model::cluster_view::{Changes, NodeFacts, fold};
 use skein_model::record::MachineRecord;
-use skein_model::snapshot::{Changes, NodeFacts, fold};
 use skein_testing as testing;
 
 use super::*;
 use crate::gossip::net::{node, record};
-use crate::published_snapshot::{self, SnapshotPublisher};
+use crate::published_view::{self, ClusterViewPublisher};
 
 /// Returns the prepared answers of each node in order, then no answers.
 #[derive(Default)]
@@ -31,23 +31,23 @@ fn json(image: &str) -> Bytes {
 }
 
 /// A cluster view in which each node has one Machine with this configuration.
-fn snapshot_using(nodes: &[(u32, bool)], hash: ConfigHash) -> Snapshot {
+fn cluster_view_using(nodes: &[(u32, bool)], hash: ConfigHash) -> ClusterView {
     let facts = |(number, alive): &(u32, bool)| {
         let record = MachineRecord { config: hash, ..record(u64::from(*number)) };
         NodeFacts { alive: *alive, ..testing::facts(node(*number), 1, [record]) }
     };
-    fold(&Snapshot::default(), Changes { nodes: nodes.iter().map(facts).collect(), ..Changes::default() })
+    fold(&ClusterView::default(), Changes { nodes: nodes.iter().map(facts).collect(), ..Changes::default() })
 }
 
 type FetchedConfigs = mpsc::Receiver<(ConfigHash, Arc<MachineConfig>)>;
 
 fn start(
-    snapshot: Snapshot,
+    cluster_view: ClusterView,
     source: &Arc<impl ConfigSource>,
-) -> (JoinSet<()>, SnapshotPublisher, FetchedConfigs, Arc<ConfigCounters>) {
-    let (publisher, reader) = published_snapshot::channel(snapshot);
-    let (snapshot_configs, fetched) = mpsc::channel(4);
-    let outputs = Outputs { snapshot: snapshot_configs, cache: mpsc::channel(1).0 };
+) -> (JoinSet<()>, ClusterViewPublisher, FetchedConfigs, Arc<ConfigCounters>) {
+    let (publisher, reader) = published_view::channel(cluster_view);
+    let (cluster_view_configs, fetched) = mpsc::channel(4);
+    let outputs = Outputs { cluster_view: cluster_view_configs, cache: mpsc::channel(1).0 };
     let counters = Arc::new(ConfigCounters::default());
     let mut tasks = JoinSet::new();
     let source: Arc<dyn ConfigSource> = Arc::clone(source) as Arc<_>;
@@ -67,15 +67,15 @@ async fn request_is_repeated_until_the_right_configuration_arrives() {
     let other = json("skein/other");
     let hash = hash_of(&good);
     let script = script(&[(1, &[None, Some(other), Some(Bytes::new()), Some(good)])]);
-    let (_tasks, publisher, mut fetched, counters) = start(snapshot_using(&[(1, true)], hash), &script);
+    let (_tasks, publisher, mut fetched, counters) = start(cluster_view_using(&[(1, true)], hash), &script);
     let (fetched_hash, config) = fetched.recv().await.unwrap();
     assert_eq!((fetched_hash, config.image.as_str()), (hash, "skein/hello"));
     assert_eq!((counters.unanswered(), counters.refused(), counters.arrived()), (2, 1, 1));
 
     // There are no more requests once the cluster view has the configuration.
-    let mut snapshot = snapshot_using(&[(1, true)], hash);
-    snapshot = fold(&snapshot, Changes { configs: vec![(hash, config)], ..Changes::default() });
-    publisher.publish(snapshot);
+    let mut cluster_view = cluster_view_using(&[(1, true)], hash);
+    cluster_view = fold(&cluster_view, Changes { configs: vec![(hash, config)], ..Changes::default() });
+    publisher.publish(cluster_view);
     assert!(time::timeout(MAX_PAUSE * 10, fetched.recv()).await.is_err());
     assert_eq!(script.requests.lock().unwrap().len(), 4);
 }
@@ -85,7 +85,8 @@ async fn live_owners_are_asked_before_dead_ones() {
     let good = json("skein/hello");
     let hash = hash_of(&good);
     let script = script(&[(1, &[Some(good)]), (2, &[None])]);
-    let (_tasks, _publisher, mut fetched, _) = start(snapshot_using(&[(1, false), (2, true)], hash), &script);
+    let (_tasks, _publisher, mut fetched, _) =
+        start(cluster_view_using(&[(1, false), (2, true)], hash), &script);
     fetched.recv().await.unwrap();
     assert_eq!(*script.requests.lock().unwrap(), [(NodeNumber(2), hash), (NodeNumber(1), hash)]);
 }
@@ -94,7 +95,7 @@ async fn live_owners_are_asked_before_dead_ones() {
 async fn requests_to_a_silent_node_back_off() {
     let script = script(&[]);
     let (_tasks, _publisher, mut fetched, counters) =
-        start(snapshot_using(&[(1, true)], ConfigHash([9; 16])), &script);
+        start(cluster_view_using(&[(1, true)], ConfigHash([9; 16])), &script);
     assert!(time::timeout(Duration::from_secs(60), fetched.recv()).await.is_err());
     let requests = script.requests.lock().unwrap().len();
     assert!((12..=22).contains(&requests), "{requests}");
@@ -107,7 +108,7 @@ async fn panic_in_the_source_counts_as_no_answer() {
     let hash = hash_of(&good);
     let script = script(&[(14, &[Some(good)])]);
     let (_tasks, _publisher, mut fetched, counters) =
-        start(snapshot_using(&[(13, true), (14, true)], hash), &script);
+        start(cluster_view_using(&[(13, true), (14, true)], hash), &script);
     assert_eq!(fetched.recv().await.unwrap().0, hash);
     assert_eq!((counters.unanswered(), counters.arrived()), (1, 1));
 }
@@ -117,10 +118,10 @@ async fn newly_missing_configuration_is_requested_at_once() {
     let good = json("skein/hello");
     let hash = hash_of(&good);
     let script = script(&[(1, &[Some(good)])]);
-    let (_tasks, publisher, mut fetched, _) = start(Snapshot::default(), &script);
+    let (_tasks, publisher, mut fetched, _) = start(ClusterView::default(), &script);
     tokio::task::yield_now().await;
     let before = Instant::now();
-    publisher.publish(snapshot_using(&[(1, true)], hash));
+    publisher.publish(cluster_view_using(&[(1, true)], hash));
     assert_eq!(fetched.recv().await.unwrap().0, hash);
     assert_eq!(before.elapsed(), Duration::ZERO);
 }
@@ -131,11 +132,11 @@ async fn new_or_returning_owner_is_asked_without_a_pause() {
     let good = json("skein/hello");
     let hash = hash_of(&good);
     let script = script(&[(2, &[Some(good.clone())])]);
-    let (_tasks, publisher, mut fetched, counters) = start(snapshot_using(&[(1, true)], hash), &script);
+    let (_tasks, publisher, mut fetched, counters) = start(cluster_view_using(&[(1, true)], hash), &script);
     assert!(time::timeout(MAX_PAUSE * 5, fetched.recv()).await.is_err());
     assert!(counters.unanswered() > 5);
     let before = Instant::now();
-    publisher.publish(snapshot_using(&[(1, true), (2, true)], hash));
+    publisher.publish(cluster_view_using(&[(1, true), (2, true)], hash));
     assert_eq!(fetched.recv().await.unwrap().0, hash);
     assert_eq!(before.elapsed(), Duration::ZERO);
 
@@ -173,10 +174,10 @@ async fn request_to_an_owner_that_has_died_does_not_delay_a_live_one() {
     }
     let hash = hash_of(&json("skein/hello"));
     let (_tasks, publisher, mut fetched, _) =
-        start(snapshot_using(&[(1, true)], hash), &Arc::new(OnlySecondAnswers));
+        start(cluster_view_using(&[(1, true)], hash), &Arc::new(OnlySecondAnswers));
     time::sleep(FIRST_TIMEOUT / 2).await;
     let before = Instant::now();
-    publisher.publish(snapshot_using(&[(1, false), (2, true)], hash));
+    publisher.publish(cluster_view_using(&[(1, false), (2, true)], hash));
     assert_eq!(fetched.recv().await.unwrap().0, hash);
     assert_eq!(before.elapsed(), Duration::ZERO);
 }
@@ -228,6 +229,6 @@ async fn configuration_arrives_although_it_takes_longer_than_the_first_timeout()
     let good = json("skein/hello");
     let hash = hash_of(&good);
     let (_tasks, _publisher, mut fetched, _) =
-        start(snapshot_using(&[(1, true)], hash), &Arc::new(SlowLink(good)));
+        start(cluster_view_using(&[(1, true)], hash), &Arc::new(SlowLink(good)));
     assert_eq!(time::timeout(Duration::from_secs(600), fetched.recv()).await.unwrap().unwrap().0, hash);
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use chitchat::Serializable;
-use skein_model::snapshot::NodeFacts;
+use skein_model::cluster_view::NodeFacts;
 use skein_model::{MachineId, NodeNumber};
 use ulid::Ulid;
 

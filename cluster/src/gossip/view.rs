@@ -11,11 +11,11 @@ use std::time::Duration;
 use chitchat::{Chitchat, ChitchatId, NodeState};
 use imbl::OrdMap;
 use skein_model::age::Confirmed;
+use skein_model::cluster_view::NodeFacts;
 use skein_model::disk::DiskReport;
 use skein_model::edges::EdgeReport;
 use skein_model::key::{GossipKey, NodeRecord};
 use skein_model::record::MachineRecord;
-use skein_model::snapshot::NodeFacts;
 use skein_model::{MachineId, NodeNumber};
 use tokio::time::Instant;
 

@@ -119,9 +119,9 @@ mod tests {
     }
 
     #[test]
-    fn offered_keys_apply_once_the_registry_has_them_and_outlast_a_restart() {
-        let folder = tempfile::tempdir().unwrap();
-        let identity = Identity::create_cluster(folder.path(), "iad-1".parse().unwrap()).unwrap();
+    fn offered_keys_apply_once_the_cluster_store_has_them_and_outlast_a_restart() {
+        let directory = tempfile::tempdir().unwrap();
+        let identity = Identity::create_cluster(directory.path(), "iad-1".parse().unwrap()).unwrap();
         let old = identity.cluster_keys();
         let cluster = identity.cluster_id();
         let shared = identity.data_key().clone();
@@ -129,16 +129,16 @@ mod tests {
         let authority = Authority::succeed(&old.authority).unwrap();
         let new_key = DataKey::generate();
         let settings = settings(&authority, &new_key);
-        assert_eq!(identity.renew(folder.path(), &settings), Ok(false), "the key was not offered");
+        assert_eq!(identity.renew(directory.path(), &settings), Ok(false), "the key was not offered");
 
         let offered = ClusterKeys { data_key: new_key.expose(), authority: settings.authority.clone() };
-        identity.accept_keys(folder.path(), offered.clone()).unwrap();
+        identity.accept_keys(directory.path(), offered.clone()).unwrap();
         assert_eq!(identity.cluster_keys(), old);
-        assert_eq!(identity.renew(folder.path(), &settings), Ok(true));
+        assert_eq!(identity.renew(directory.path(), &settings), Ok(true));
 
         let sealed_after = shared.seal("secret", b"after");
         assert!(DataKey::from_bytes(old.data_key).open("secret", &sealed_after).is_err());
-        for identity in [identity, Identity::load(folder.path()).unwrap().unwrap()] {
+        for identity in [identity, Identity::load(directory.path()).unwrap().unwrap()] {
             assert_eq!((identity.cluster_keys(), identity.cluster_id()), (offered.clone(), cluster));
             assert_eq!(identity.data_key().open("secret", &sealed_before).unwrap(), b"before");
             assert_eq!(identity.data_key().only_first().expose(), old.data_key);

@@ -276,7 +276,7 @@ fn retries(within: Duration) -> Retries {
 }
 
 #[tokio::test]
-async fn join_is_retried_while_the_member_has_no_majority() {
+async fn join_is_retried_while_the_member_has_no_quorum() {
     let member = undecided_member(1, u64::MAX, 3);
     let dir = tempfile::tempdir().unwrap();
     let (identity, _) =
@@ -336,7 +336,7 @@ async fn next_seed_is_asked_when_the_first_cannot_decide() {
     let member = member(9, u64::MAX);
     let dir = tempfile::tempdir().unwrap();
     // The first seed belongs to the pinned CA but has no quorum.
-    let without_majority = Backhaul::bind(
+    let without_quorum = Backhaul::bind(
         BackhaulConfig::new("127.0.0.1:0".parse().unwrap(), "iad".parse().unwrap()),
         Arc::clone(&member.founder),
         LinkTable::default(),
@@ -351,9 +351,9 @@ async fn next_seed_is_asked_when_the_first_cannot_decide() {
         undecided: Mutex::new(u32::MAX),
         silent: Mutex::new(0),
     };
-    without_majority.serve(Arc::new(NoInbound), Arc::new(policy));
-    let seeds = vec![without_majority.local_addr(), member.backhaul.local_addr()];
+    without_quorum.serve(Arc::new(NoInbound), Arc::new(policy));
+    let seeds = vec![without_quorum.local_addr(), member.backhaul.local_addr()];
     let token = JoinTokenText { seeds, ..member.token.clone() };
     join(&token.to_string(), args(&dir)).await.unwrap();
-    assert_eq!((without_majority.counts().joins_refused, member.backhaul.counts().joined), (1, 1));
+    assert_eq!((without_quorum.counts().joins_refused, member.backhaul.counts().joined), (1, 1));
 }

@@ -1,14 +1,14 @@
 use std::collections::BTreeMap;
 
 use skein_model::MachineId;
+use skein_model::cluster_view::{Changes, fold};
 use skein_model::facts::{Command, Facts, NEWEST_LEVEL};
 use skein_model::machine::MachineConfig;
 use skein_model::record::MachineRecord;
-use skein_model::snapshot::{Changes, fold};
 use skein_testing as testing;
 
 use super::*;
-use crate::published_snapshot::{self, SnapshotPublisher};
+use crate::published_view::{self, ClusterViewPublisher};
 
 /// The versions of the other nodes. A node without a version is dead.
 struct Nodes(BTreeMap<NodeNumber, Option<NodeVersions>>);
@@ -58,7 +58,7 @@ fn peers(nodes: &[(u32, Option<u64>)]) -> Arc<dyn StartupPeers> {
     ))
 }
 
-fn registry(nodes: u8) -> (u64, Arc<Facts>) {
+fn cluster_store(nodes: u8) -> (u64, Arc<Facts>) {
     let token = create_join_token();
     let nodes = (1..=nodes).map(|key| testing::add_node([9; 32], "iad", [key; 32]));
     let newest = Command::RaiseLevel { level: NEWEST_LEVEL };
@@ -70,50 +70,50 @@ fn create_join_token() -> Command {
 }
 
 /// The cluster view of node 1 at its start.
-fn initial_snapshot(nodes: u8) -> Snapshot {
+fn initial_cluster_view(nodes: u8) -> ClusterView {
     let own = testing::facts(testing::node(1, "iad"), 1, Vec::<MachineRecord>::new());
     fold(
-        &Snapshot::default(),
-        Changes { registry: Some(registry(nodes)), nodes: vec![own], ..Changes::default() },
+        &ClusterView::default(),
+        Changes { cluster_store: Some(cluster_store(nodes)), nodes: vec![own], ..Changes::default() },
     )
 }
 
 /// Adds node 2 with one Machine, as received by gossip.
-fn with_machine_of_node_2(snapshot: &Snapshot, version: u64) -> Snapshot {
+fn with_machine_of_node_2(cluster_view: &ClusterView, version: u64) -> ClusterView {
     let facts = testing::facts(testing::node(2, "iad"), version, [testing::record(5)]);
-    fold(snapshot, Changes { nodes: vec![facts], ..Changes::default() })
+    fold(cluster_view, Changes { nodes: vec![facts], ..Changes::default() })
 }
 
-fn with_config(snapshot: &Snapshot) -> Snapshot {
+fn with_config(cluster_view: &ClusterView) -> ClusterView {
     let configs = vec![(testing::record(5).config, Arc::new(MachineConfig::default()))];
-    fold(snapshot, Changes { configs, ..Changes::default() })
+    fold(cluster_view, Changes { configs, ..Changes::default() })
 }
 
 /// Runs `until_complete` with `first` as the published cluster view, while `publish_more` publishes more.
 /// Returns the result and the elapsed time.
 async fn wait(
-    first: Snapshot,
+    first: ClusterView,
     peers: Arc<dyn StartupPeers>,
-    publish_more: impl AsyncFnOnce(&SnapshotPublisher, &SnapshotReader),
+    publish_more: impl AsyncFnOnce(&ClusterViewPublisher, &ClusterViewReader),
 ) -> (Result<(), Incomplete>, Duration) {
-    let (publisher, reader) = published_snapshot::channel(first);
+    let (publisher, reader) = published_view::channel(first);
     let began = Instant::now();
     let result = async { (until_complete(OWN, &reader, &peers, began + TIMEOUT).await, began.elapsed()) };
     tokio::join!(result, publish_more(&publisher, &reader)).0
 }
 
-async fn publish_nothing(_: &SnapshotPublisher, _: &SnapshotReader) {}
+async fn publish_nothing(_: &ClusterViewPublisher, _: &ClusterViewReader) {}
 
 #[tokio::test(start_paused = true)]
 async fn single_node_does_not_wait() {
-    assert_eq!(wait(initial_snapshot(1), peers(&[]), publish_nothing).await, (Ok(()), Duration::ZERO));
+    assert_eq!(wait(initial_cluster_view(1), peers(&[]), publish_nothing).await, (Ok(()), Duration::ZERO));
 }
 
 #[tokio::test(start_paused = true)]
 async fn node_waits_for_machines_and_configurations_of_live_nodes() {
     let nodes = peers(&[(2, Some(7)), (3, None)]);
     // One cluster view arrives per second of virtual time. The elapsed time shows for which of them the node waits.
-    let (result, elapsed) = wait(initial_snapshot(3), nodes, async |publisher, reader| {
+    let (result, elapsed) = wait(initial_cluster_view(3), nodes, async |publisher, reader| {
         for next in [with_machine_of_node_2(&reader.load(), 6), with_machine_of_node_2(&reader.load(), 7)] {
             time::sleep(Duration::from_secs(1)).await;
             assert!(next.machine(MachineId::from_bits(5)).unwrap().config.is_none());
@@ -134,20 +134,20 @@ async fn missing_state_is_reported_at_the_deadline() {
         assert_eq!(elapsed, TIMEOUT);
         result.unwrap_err().to_string()
     };
-    assert_eq!(missing_state(Snapshot::default()).await, "the cluster store has not arrived");
-    assert_eq!(missing_state(initial_snapshot(2)).await, "this node has not seen iad-2's latest state");
-    let unconfigured = with_machine_of_node_2(&initial_snapshot(2), 7);
+    assert_eq!(missing_state(ClusterView::default()).await, "the cluster store has not arrived");
+    assert_eq!(missing_state(initial_cluster_view(2)).await, "this node has not seen iad-2's latest state");
+    let unconfigured = with_machine_of_node_2(&initial_cluster_view(2), 7);
     assert_eq!(missing_state(unconfigured).await, "1 configurations of Machines have not arrived");
 }
 
 #[test]
 fn node_of_a_large_cluster_asks_three_nodes_and_then_those_that_have_machines_or_are_unknown() {
-    let next = |snapshot: &Snapshot, queried: &[u32]| -> Vec<u32> {
+    let next = |cluster_view: &ClusterView, queried: &[u32]| -> Vec<u32> {
         let queried = queried.iter().copied().map(NodeNumber).collect();
-        next_to_ask(snapshot, OWN, &queried).into_iter().map(|number| number.0).collect()
+        next_to_ask(cluster_view, OWN, &queried).into_iter().map(|number| number.0).collect()
     };
-    assert_eq!(next(&initial_snapshot(25), &[1]).len(), 24);
-    let first = initial_snapshot(26);
+    assert_eq!(next(&initial_cluster_view(25), &[1]).len(), 24);
+    let first = initial_cluster_view(26);
     assert_eq!(next(&first, &[1]), [2, 3, 4]);
     assert_eq!(next(&first, &[1, 2, 3, 4]).len(), 22, "none of the three has answered");
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use skein_model::ConfigHash;
-use skein_model::snapshot::Snapshot;
+use skein_model::cluster_view::ClusterView;
 use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
 use tokio::time::{self, Instant};
@@ -16,7 +16,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::store::{Store, StoreError};
 use skein_cluster::configs::{Configs, verify};
-use skein_cluster::published_snapshot::SnapshotReader;
+use skein_cluster::published_view::ClusterViewReader;
 
 const TABLE: &str = "configurations";
 /// The maximum number of configurations in one transaction.
@@ -87,7 +87,7 @@ impl ConfigCache {
     pub async fn run(
         mut self,
         mut arrived: mpsc::Receiver<(ConfigHash, Bytes)>,
-        reader: SnapshotReader,
+        reader: ClusterViewReader,
         cancel: CancellationToken,
     ) {
         let mut cleanup = time::interval(CLEANUP_INTERVAL);
@@ -124,8 +124,8 @@ impl ConfigCache {
 
     /// Updates since when each configuration is unused. Returns those that no Machine has used for
     /// [`KEEP_UNUSED`].
-    fn find_unused(&mut self, snapshot: &Snapshot, now: Instant) -> Vec<ConfigHash> {
-        let machines = snapshot.nodes.values().flat_map(|node| node.machines.values());
+    fn find_unused(&mut self, cluster_view: &ClusterView, now: Instant) -> Vec<ConfigHash> {
+        let machines = cluster_view.nodes.values().flat_map(|node| node.machines.values());
         let used: BTreeSet<ConfigHash> = machines.map(|machine| machine.record.config).collect();
         let mut unused = Vec::new();
         for (hash, since) in &mut self.unused_since {

@@ -14,12 +14,12 @@ use std::sync::Arc;
 
 pub use geo_database::geo_database;
 pub use ports::unused_address;
+use skein_model::cluster_view::NodeFacts;
 use skein_model::facts::{Command, Entrance, Fact, Facts, JoinToken, Proposal, Scope, Settings, Token};
 use skein_model::key::NodeRecord;
 use skein_model::load::LoadClass;
 use skein_model::machine::{MachineConfig, MachineJson, MachineState};
 use skein_model::record::MachineRecord;
-use skein_model::snapshot::NodeFacts;
 use skein_model::{AppId, ConfigHash, MachineId, NodeNumber, OrgId, ProcessGroup, TokenId, VersionId};
 use ulid::Ulid;
 

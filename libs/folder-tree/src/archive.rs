@@ -6,7 +6,7 @@
 //!
 //! | kind | followed by |
 //! |---|---|
-//! | [`FOLDER`] | name |
+//! | [`DIRECTORY`] | name |
 //! | [`END`] | properties of the directory |
 //! | [`FILE`] | name, link number or 0, mode, content, properties |
 //! | [`LINK`] | name, link number, 1 for the file's last name |
@@ -38,7 +38,7 @@ use crate::staging::{PRIVATE, Staging, UnfinishedCopy, check_name, create_file, 
 use crate::walk::{Entry, Step, open_handle, walk};
 
 const MAGIC: u64 = u64::from_be_bytes(*b"skeintr1");
-const FOLDER: u64 = 1;
+const DIRECTORY: u64 = 1;
 const END: u64 = 2;
 const FILE: u64 = 3;
 /// A further name of a file.
@@ -69,7 +69,7 @@ pub fn pack(from: &Path, to: &mut dyn Write, mut sent: Option<SentAhead>) -> io:
     };
     let mut packer = Packer::begin(to)?;
     walk(&resolve(from)?, |step| match step {
-        Step::Enter(entry) => packer.numbers(&[FOLDER]).and_then(|()| packer.text(entry.name.as_bytes())),
+        Step::Enter(entry) => packer.numbers(&[DIRECTORY]).and_then(|()| packer.text(entry.name.as_bytes())),
         Step::Leave(entry) => {
             packer.numbers(&[END]).and_then(|()| packer.properties(&Properties::read(entry.handle)?))
         }
@@ -86,7 +86,7 @@ pub fn pack_ahead(from: &Path, to: &mut dyn Write) -> io::Result<SentAhead> {
     let private = |kind: FileType| Properties { mode: kind.as_raw_mode() | 0o700, ..Properties::default() };
     let mut sent = SentAhead { scanner: Scanner::new(from)?, files: BTreeMap::new() };
     let mut packer = Packer::begin(to)?;
-    packer.numbers(&[FOLDER, 0])?;
+    packer.numbers(&[DIRECTORY, 0])?;
     let mut is_within_record = false;
     let scanned = sent.scanner.scan(|item, handle| {
         if !item.kind().is_file() || !item.is_settled || sent.files.contains_key(&item.id) {
@@ -208,7 +208,7 @@ pub fn unpack(
     ahead: Option<&Path>,
 ) -> io::Result<UnfinishedCopy> {
     let mut from = Unpacker { stream: from, shift };
-    if [from.number()?, from.number()?] != [MAGIC, FOLDER] {
+    if [from.number()?, from.number()?] != [MAGIC, DIRECTORY] {
         return Err(damaged());
     }
     from.text()?;
@@ -216,8 +216,8 @@ pub fn unpack(
     let mut depth = 0_usize;
     loop {
         match from.number()? {
-            FOLDER => {
-                staging.enter_new_folder(&from.name()?)?;
+            DIRECTORY => {
+                staging.enter_new_directory(&from.name()?)?;
                 depth += 1;
             }
             END if depth == 0 => return Ok(staging.into_copy(from.properties()?)),
@@ -284,28 +284,28 @@ impl Unpacker<'_> {
     }
 
     fn file(&mut self, staging: &Staging, ahead: Option<&Path>) -> io::Result<()> {
-        let folder = staging.cursor.folder();
+        let directory = staging.cursor.directory();
         let name = self.name()?;
         let link = self.number()?;
         match ahead {
-            Some(ahead) => take(&ahead.join(self.name()?), folder, &name)?,
-            None => self.content(folder, &name)?,
+            Some(ahead) => take(&ahead.join(self.name()?), directory, &name)?,
+            None => self.content(directory, &name)?,
         }
-        self.properties()?.apply(&open_handle(folder, &name)?)?;
+        self.properties()?.apply(&open_handle(directory, &name)?)?;
         if link > 0 {
-            linkat(folder, name, &staging.contents, link.to_string(), AtFlags::empty())?;
+            linkat(directory, name, &staging.contents, link.to_string(), AtFlags::empty())?;
         }
         Ok(())
     }
 
-    fn content(&mut self, folder: &File, name: &OsStr) -> io::Result<()> {
+    fn content(&mut self, directory: &File, name: &OsStr) -> io::Result<()> {
         let kind = FileType::from_raw_mode(self.small_number()?);
         if kind.is_symlink() {
-            return Ok(symlinkat(self.text()?, folder, name)?);
+            return Ok(symlinkat(self.text()?, directory, name)?);
         } else if !kind.is_file() {
-            return Ok(mknodat(folder, name, kind, PRIVATE, self.number()?)?);
+            return Ok(mknodat(directory, name, kind, PRIVATE, self.number()?)?);
         }
-        let mut file = create_file(folder, name)?;
+        let mut file = create_file(directory, name)?;
         file.set_len(self.number()?)?;
         while let length @ 1.. = self.number()? {
             Disk::of(&file)?.check_room(length)?;
@@ -317,10 +317,10 @@ impl Unpacker<'_> {
 }
 
 /// Moves a file, or copies it if it is on another disk.
-fn take(file: &Path, folder: &File, name: &OsStr) -> io::Result<()> {
-    match renameat_with(CWD, file, folder, name, RenameFlags::NOREPLACE) {
+fn take(file: &Path, directory: &File, name: &OsStr) -> io::Result<()> {
+    match renameat_with(CWD, file, directory, name, RenameFlags::NOREPLACE) {
         Err(Errno::XDEV | Errno::INVAL) => {
-            copy_content(&File::open(file)?, &create_file(folder, name)?, &|| false)
+            copy_content(&File::open(file)?, &create_file(directory, name)?, &|| false)
         }
         result => Ok(result?),
     }
@@ -333,17 +333,17 @@ mod tests {
 
     use super::*;
 
-    fn packed(folder: &Path) -> Vec<u8> {
+    fn packed(directory: &Path) -> Vec<u8> {
         let mut bytes = Vec::new();
-        pack(folder, &mut bytes, None).unwrap();
+        pack(directory, &mut bytes, None).unwrap();
         bytes
     }
 
     #[test]
-    fn unpacked_folder_has_the_links_holes_modes_and_times_of_the_original() {
-        let folder = tempfile::tempdir().unwrap();
-        let from = folder.path().join("from");
-        let to = folder.path().join("to");
+    fn unpacked_directory_has_the_links_holes_modes_and_times_of_the_original() {
+        let directory = tempfile::tempdir().unwrap();
+        let from = directory.path().join("from");
+        let to = directory.path().join("to");
         fs::create_dir_all(from.join("inner/empty")).unwrap();
         let sparse = File::create(from.join("inner/sparse")).unwrap();
         sparse.write_all_at(b"data", 1 << 30).unwrap();
@@ -372,8 +372,8 @@ mod tests {
 
     #[test]
     fn contents_that_were_sent_ahead_are_sent_again_only_if_they_have_changed() {
-        let folder = tempfile::tempdir().unwrap();
-        let [from, ahead, to] = ["from", "ahead", "to"].map(|name| folder.path().join(name));
+        let directory = tempfile::tempdir().unwrap();
+        let [from, ahead, to] = ["from", "ahead", "to"].map(|name| directory.path().join(name));
         fs::create_dir(&from).unwrap();
         fs::write(from.join("large"), [7; 100_000]).unwrap();
         fs::hard_link(from.join("large"), from.join("second")).unwrap();
@@ -395,10 +395,10 @@ mod tests {
     }
 
     #[test]
-    fn stream_that_is_cut_off_or_names_another_folder_is_refused() {
-        let folder = tempfile::tempdir().unwrap();
-        let from = folder.path().join("from");
-        let to = folder.path().join("to");
+    fn stream_that_is_cut_off_or_names_another_directory_is_refused() {
+        let directory = tempfile::tempdir().unwrap();
+        let from = directory.path().join("from");
+        let to = directory.path().join("to");
         fs::create_dir(&from).unwrap();
         fs::write(from.join("abcdefgh"), "text").unwrap();
         let bytes = packed(&from);
@@ -410,6 +410,6 @@ mod tests {
             assert!(unpack(&mut stream, &to, &IdShift::default(), None).is_err());
             crate::remove(&crate::unfinished_name(&to)).unwrap();
         }
-        assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 1);
+        assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 1);
     }
 }

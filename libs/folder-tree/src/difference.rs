@@ -58,7 +58,7 @@ impl Difference {
     /// Removes from the tree what the base has, and hides what only the base has. An overlay of the two then shows
     /// what the tree was.
     pub fn reduce(self) -> io::Result<()> {
-        let mut open_folders = Vec::new();
+        let mut open_directories = Vec::new();
         walk_beside(&self.tree, &self.base, |step, twin| match (step, twin) {
             (Step::File(entry), _) if self.shared.contains(&entry.metadata.ino()) => {
                 Ok(unlinkat(entry.parent, entry.name, AtFlags::empty())?)
@@ -67,18 +67,18 @@ impl Difference {
                 let mut hidden = names(twin)?;
                 let own = names(entry.handle)?;
                 hidden.retain(|name| !own.contains(name));
-                open_folders.push((Properties::read(entry.handle)?, hidden));
+                open_directories.push((Properties::read(entry.handle)?, hidden));
                 Ok(())
             }
             (Step::Leave(entry), Some(twin)) => {
-                let Some((properties, hidden)) = open_folders.pop() else { return Ok(()) };
+                let Some((properties, hidden)) = open_directories.pop() else { return Ok(()) };
                 for name in hidden {
                     mknodat(entry.handle, name, FileType::CharacterDevice, Mode::empty(), 0)?;
                 }
                 properties.apply_times(entry.handle)?;
                 // The time of a directory is that of its last entry's unpacking.
                 let timeless = |properties| Properties { accessed: 0, modified: 0, ..properties };
-                if open_folders.is_empty() || timeless(properties) != timeless(Properties::read(twin)?) {
+                if open_directories.is_empty() || timeless(properties) != timeless(Properties::read(twin)?) {
                     return Ok(());
                 }
                 match unlinkat(entry.parent, entry.name, AtFlags::REMOVEDIR) {
@@ -91,8 +91,8 @@ impl Difference {
     }
 }
 
-fn names(folder: &File) -> io::Result<BTreeSet<std::ffi::OsString>> {
-    fs::read_dir(proc_path(folder))?.map(|entry| Ok(entry?.file_name())).collect()
+fn names(directory: &File) -> io::Result<BTreeSet<std::ffi::OsString>> {
+    fs::read_dir(proc_path(directory))?.map(|entry| Ok(entry?.file_name())).collect()
 }
 
 /// Walks through `tree`, with what `base` has at the same place. The twin of a directory is a directory.
@@ -107,7 +107,7 @@ fn walk_beside(
     walk(tree, |step| {
         let find = |name: &OsStr| match has_twins.last() {
             Some(false) => Ok(None),
-            Some(true) | None => match open_handle(cursor.folder(), name) {
+            Some(true) | None => match open_handle(cursor.directory(), name) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
                 opened => opened.map(Some),
             },
@@ -127,10 +127,10 @@ fn walk_beside(
                     has_twin = true;
                 }
                 has_twins.push(has_twin);
-                visit(step, has_twin.then(|| cursor.folder()))
+                visit(step, has_twin.then(|| cursor.directory()))
             }
             Step::Leave(_) => match has_twins.pop() {
-                Some(true) if has_twins.is_empty() => visit(step, Some(cursor.folder())),
+                Some(true) if has_twins.is_empty() => visit(step, Some(cursor.directory())),
                 Some(true) => visit(step, Some(&cursor.ascend()?)),
                 Some(false) | None => visit(step, None),
             },

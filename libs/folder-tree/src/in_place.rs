@@ -16,16 +16,16 @@ use crate::walk::{Step, at, walk};
 ///
 /// # Errors
 /// When the directory is missing, or a part of it can't be read.
-pub fn size(folder: &Path) -> io::Result<u64> {
+pub fn size(directory: &Path) -> io::Result<u64> {
     let mut size = 0;
-    add_size(folder, &mut size)?;
+    add_size(directory, &mut size)?;
     Ok(size)
 }
 
 /// Adds the [`size`] of a directory to `sum`. After an error, that has what was counted until then.
-pub fn add_size(folder: &Path, sum: &mut u64) -> io::Result<()> {
+pub fn add_size(directory: &Path, sum: &mut u64) -> io::Result<()> {
     let mut links = LinkCounts::default();
-    walk(&resolve(folder)?, |step| {
+    walk(&resolve(directory)?, |step| {
         match step {
             Step::Enter(entry) => *sum += entry.metadata.blocks() * 512,
             Step::File(entry) if links.is_first_name(&entry.metadata) => {
@@ -42,12 +42,12 @@ pub fn add_size(folder: &Path, sum: &mut u64) -> io::Result<()> {
 ///
 /// # Errors
 /// When something can't be removed, or is added or moved in the meantime.
-pub fn remove(folder: &Path) -> io::Result<()> {
-    if matches!(fs::symlink_metadata(folder), Err(error) if error.kind() == io::ErrorKind::NotFound) {
+pub fn remove(directory: &Path) -> io::Result<()> {
+    if matches!(fs::symlink_metadata(directory), Err(error) if error.kind() == io::ErrorKind::NotFound) {
         return Ok(());
     }
     let own_uid = rustix::process::geteuid().as_raw();
-    walk(folder, |step| {
+    walk(directory, |step| {
         let (entry, flags) = match step {
             Step::Enter(entry)
                 if entry.metadata.uid() == own_uid && entry.metadata.mode() & 0o700 != 0o700 =>
@@ -71,9 +71,9 @@ pub fn remove(folder: &Path) -> io::Result<()> {
 ///
 /// # Errors
 /// When the directory is missing, or an owner can't be changed.
-pub fn change_owner(folder: &Path, uid: u32, gid: u32) -> io::Result<()> {
+pub fn change_owner(directory: &Path, uid: u32, gid: u32) -> io::Result<()> {
     let mut links = LinkCounts::default();
-    walk(&resolve(folder)?, |step| match step {
+    walk(&resolve(directory)?, |step| match step {
         Step::File(entry) if links.is_last_name(&entry.metadata) => {
             metadata::set_owner(entry.handle, uid, gid)
         }
@@ -86,13 +86,13 @@ pub fn change_owner(folder: &Path, uid: u32, gid: u32) -> io::Result<()> {
 ///
 /// # Errors
 /// When the directory is missing, or the disk fails.
-pub fn sync_names(folder: &Path) -> io::Result<()> {
-    File::open(folder).and_then(|folder| folder.sync_all()).map_err(|error| at(folder, &error))
+pub fn sync_names(directory: &Path) -> io::Result<()> {
+    File::open(directory).and_then(|directory| directory.sync_all()).map_err(|error| at(directory, &error))
 }
 
 /// Follows the links in a trusted path. An operator may have moved a directory to another disk.
-pub(crate) fn resolve(folder: &Path) -> io::Result<std::path::PathBuf> {
-    folder.canonicalize().map_err(|error| at(folder, &error))
+pub(crate) fn resolve(directory: &Path) -> io::Result<std::path::PathBuf> {
+    directory.canonicalize().map_err(|error| at(directory, &error))
 }
 
 /// How many names of each file with several names were seen, by device and inode.

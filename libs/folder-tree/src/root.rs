@@ -43,7 +43,7 @@ impl Root {
         File::open(path).map(Self)
     }
 
-    pub fn folder(&self, path: &Path) -> io::Result<File> {
+    pub fn directory(&self, path: &Path) -> io::Result<File> {
         self.resolve(path, OFlags::DIRECTORY)
     }
 
@@ -57,12 +57,12 @@ impl Root {
     }
 
     /// Opens a directory. The directories that are missing are created for `owner`, also the targets of links.
-    pub fn create_folder(&self, path: &Path, owner: Owner) -> io::Result<File> {
+    pub fn create_directory(&self, path: &Path, owner: Owner) -> io::Result<File> {
         self.create_through_links(path, owner, &mut 0)
     }
 
     fn create_through_links(&self, path: &Path, owner: Owner, links: &mut usize) -> io::Result<File> {
-        let missing = match self.folder(path) {
+        let missing = match self.directory(path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => error,
             result => return result,
         };
@@ -78,9 +78,9 @@ impl Root {
             result => result?,
         }
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-        let folder = File::from(openat(&above, name, flags, Mode::empty())?);
-        owner.apply(&folder, 0o755)?;
-        Ok(folder)
+        let directory = File::from(openat(&above, name, flags, Mode::empty())?);
+        owner.apply(&directory, 0o755)?;
+        Ok(directory)
     }
 
     /// Reads at most `limit` bytes of a file; `None` if there is no regular file at the path.
@@ -104,21 +104,21 @@ impl Root {
         let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else {
             return Err(Errno::ISDIR.into());
         };
-        let folder = self.create_folder(parent, owner)?;
-        match unlinkat(&folder, name, AtFlags::empty()) {
+        let directory = self.create_directory(parent, owner)?;
+        match unlinkat(&directory, name, AtFlags::empty()) {
             Ok(()) | Err(Errno::NOENT) => {}
             Err(error) => return Err(error.into()),
         }
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
-        let mut file = File::from(openat(&folder, name, flags, Mode::from_raw_mode(0o600))?);
+        let mut file = File::from(openat(&directory, name, flags, Mode::from_raw_mode(0o600))?);
         file.write_all(content)?;
         owner.apply(&file, mode)
     }
 }
 
 impl From<File> for Root {
-    fn from(folder: File) -> Self {
-        Self(folder)
+    fn from(directory: File) -> Self {
+        Self(directory)
     }
 }
 
@@ -152,6 +152,6 @@ mod tests {
         }
 
         assert!(!outside.join("new").exists() && inside.join("outside/new").exists());
-        assert!(root.create_folder(Path::new("loop"), owner).is_err());
+        assert!(root.create_directory(Path::new("loop"), owner).is_err());
     }
 }

@@ -109,11 +109,11 @@ pub struct Scanner {
 }
 
 impl Scanner {
-    pub fn new(folder: &Path) -> io::Result<Self> {
-        let root = resolve(folder)?;
+    pub fn new(directory: &Path) -> io::Result<Self> {
+        let root = resolve(directory)?;
         Ok(Self {
             is_in_memory: statfs(&root)?.f_type == TMPFS_MAGIC,
-            name: folder.file_name().unwrap_or_default().to_owned(),
+            name: directory.file_name().unwrap_or_default().to_owned(),
             root,
             began: 0,
             mapped: BTreeSet::new(),

@@ -26,8 +26,8 @@ const CONTENTS: &str = "contents";
 pub(crate) const PRIVATE: Mode = Mode::RUSR.union(Mode::WUSR);
 
 /// The name of a directory while it is copied or removed. Such a directory can be removed after a crash.
-pub fn unfinished_name(folder: &Path) -> PathBuf {
-    folder.with_extension("part")
+pub fn unfinished_name(directory: &Path) -> PathBuf {
+    directory.with_extension("part")
 }
 
 /// A copy that has all files, but is not on the disk yet. Its original may change again.
@@ -67,7 +67,7 @@ impl UnfinishedCopy {
 /// The directory with the [`unfinished_name`]. No other user can enter it. The caller removes it unless it is finished.
 #[derive(Debug)]
 pub struct Staging {
-    folder: File,
+    directory: File,
     to: PathBuf,
     pub(crate) cursor: Cursor,
     pub(crate) contents: File,
@@ -86,8 +86,8 @@ pub(crate) fn check_name(name: &OsStr) -> io::Result<()> {
     }
 }
 
-pub(crate) fn create_file(folder: &File, name: &OsStr) -> io::Result<File> {
-    Ok(openat(folder, name, OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC, PRIVATE)?
+pub(crate) fn create_file(directory: &File, name: &OsStr) -> io::Result<File> {
+    Ok(openat(directory, name, OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC, PRIVATE)?
         .into())
 }
 
@@ -102,7 +102,7 @@ impl Staging {
                 .map_err(|error| at(path, &error))
         };
         Ok(Self {
-            folder: create(&path)?,
+            directory: create(&path)?,
             to: to.to_owned(),
             cursor: Cursor::new(create(&path.join(TREE))?),
             contents: create(&path.join(CONTENTS))?,
@@ -124,47 +124,47 @@ impl Staging {
         Ok(openat(&self.contents, id.to_string(), OFlags::RDWR | OFlags::CLOEXEC, Mode::empty())?.into())
     }
 
-    pub(crate) fn enter_new_folder(&mut self, name: &OsStr) -> io::Result<()> {
-        Disk::of(&self.folder)?.check_room(0)?;
-        mkdirat(self.cursor.folder(), name, Mode::RWXU)?;
-        self.cursor.descend(open_handle(self.cursor.folder(), name)?)
+    pub(crate) fn enter_new_directory(&mut self, name: &OsStr) -> io::Result<()> {
+        Disk::of(&self.directory)?.check_room(0)?;
+        mkdirat(self.cursor.directory(), name, Mode::RWXU)?;
+        self.cursor.descend(open_handle(self.cursor.directory(), name)?)
     }
 
     /// Gives a content a name in the current directory.
     pub(crate) fn add_name(&self, content: &str, name: &OsStr, is_last: bool) -> io::Result<()> {
         if is_last {
             // The original may have as many names as the file system allows.
-            return Ok(renameat(&self.contents, content, self.cursor.folder(), name)?);
+            return Ok(renameat(&self.contents, content, self.cursor.directory(), name)?);
         }
-        Ok(linkat(&self.contents, content, self.cursor.folder(), name, AtFlags::empty())?)
+        Ok(linkat(&self.contents, content, self.cursor.directory(), name, AtFlags::empty())?)
     }
 
     pub(crate) fn into_copy(self, properties: Properties) -> UnfinishedCopy {
-        UnfinishedCopy { staging: self.folder, to: self.to, properties }
+        UnfinishedCopy { staging: self.directory, to: self.to, properties }
     }
 
     pub(crate) fn build(mut self, items: Vec<Item>, shift: &IdShift) -> io::Result<UnfinishedCopy> {
         let mut items =
             items.into_iter().map(|item| Item { properties: shift.apply(item.properties), ..item });
         let root = items.next().ok_or_else(damaged)?;
-        let mut open_folders = Vec::new();
+        let mut open_directories = Vec::new();
         let mut names = BTreeMap::new();
         for item in items {
             check_name(&item.name)?;
-            self.leave_folders(&mut open_folders, item.depth.saturating_sub(1))?;
+            self.leave_directories(&mut open_directories, item.depth.saturating_sub(1))?;
             let added = if item.kind().is_dir() {
-                open_folders.push(item.properties);
-                self.enter_new_folder(&item.name)
+                open_directories.push(item.properties);
+                self.enter_new_directory(&item.name)
             } else {
                 self.add_file(&item, names.entry(item.id).or_default())
             };
             added.map_err(|error| at(item.name.as_ref(), &error))?;
         }
-        self.leave_folders(&mut open_folders, 0)?;
+        self.leave_directories(&mut open_directories, 0)?;
         Ok(self.into_copy(root.properties))
     }
 
-    fn leave_folders(&mut self, open: &mut Vec<Properties>, remaining: usize) -> io::Result<()> {
+    fn leave_directories(&mut self, open: &mut Vec<Properties>, remaining: usize) -> io::Result<()> {
         let mut left = open.drain(remaining.min(open.len())..).rev();
         left.try_for_each(|properties| properties.apply(&self.cursor.ascend()?))
     }

@@ -14,20 +14,20 @@ use super::*;
 use crate::walk::{Step, walk};
 
 /// A temporary directory with a `volume`, a directory `outside` with a file `secret`, and a place for a `copy`.
-struct Folders {
+struct Directories {
     volume: PathBuf,
     outside: PathBuf,
     copy: PathBuf,
     _dir: tempfile::TempDir,
 }
 
-fn folders() -> Folders {
+fn directories() -> Directories {
     let dir = tempfile::tempdir().unwrap();
     let [volume, outside, copy] = ["volume", "outside", "copy"].map(|name| dir.path().join(name));
     fs::create_dir(&volume).unwrap();
     fs::create_dir(&outside).unwrap();
     fs::write(outside.join("secret"), "secret").unwrap();
-    Folders { volume, outside, copy, _dir: dir }
+    Directories { volume, outside, copy, _dir: dir }
 }
 
 fn copy_all(from: &Path, to: &Path) -> io::Result<()> {
@@ -62,7 +62,7 @@ fn as_ordinary_user(test: impl FnOnce() + Send) {
 
 #[test]
 fn copy_keeps_content_links_holes_special_files_and_metadata() {
-    let Folders { volume, outside, copy, _dir } = folders();
+    let Directories { volume, outside, copy, _dir } = directories();
     fs::create_dir(volume.join("sub")).unwrap();
     let sparse = File::create(volume.join("sub/sparse")).unwrap();
     sparse.write_all_at(b"middle", 32 << 20).unwrap();
@@ -102,8 +102,8 @@ fn copy_keeps_content_links_holes_special_files_and_metadata() {
 }
 
 #[test]
-fn missing_folder_is_an_error_that_names_it() {
-    let Folders { volume, copy, _dir, .. } = folders();
+fn missing_directory_is_an_error_that_names_it() {
+    let Directories { volume, copy, _dir, .. } = directories();
     let missing = volume.join("missing");
     for error in [copy_all(&missing, &copy).unwrap_err(), size(&missing).unwrap_err()] {
         assert!(error.to_string().contains(missing.to_str().unwrap()), "{error}");
@@ -113,7 +113,7 @@ fn missing_folder_is_an_error_that_names_it() {
 
 #[test]
 fn cancelled_copy_does_not_get_its_name() {
-    let Folders { volume, copy: to, _dir, .. } = folders();
+    let Directories { volume, copy: to, _dir, .. } = directories();
     assert!(copy(&volume, &to, &IdShift::default(), &|| true).is_err());
     assert!(!to.exists());
 }
@@ -134,7 +134,7 @@ fn dirty_pages(path: &Path) -> Option<u64> {
 
 #[test]
 fn finished_copy_is_on_the_disk() {
-    let Folders { volume, copy, _dir, .. } = folders();
+    let Directories { volume, copy, _dir, .. } = directories();
     // Another test may sync the file system between the write and the count.
     let reports_pages = (0..20).any(|attempt| {
         let new = volume.join(format!("new-{attempt}"));
@@ -152,15 +152,15 @@ fn finished_copy_is_on_the_disk() {
 #[test]
 fn depth_is_not_limited_by_paths_descriptors_or_the_stack() {
     const DEPTH: usize = 3_000;
-    let Folders { volume, copy, _dir, .. } = folders();
+    let Directories { volume, copy, _dir, .. } = directories();
     fs::write(volume.join("file"), "x").unwrap();
-    let mut folder = File::open(&volume).unwrap();
+    let mut directory = File::open(&volume).unwrap();
     for _ in 0..DEPTH {
-        rustix::fs::mkdirat(&folder, "deeper", Mode::RWXU).unwrap();
-        folder = walk::open_handle(&folder, OsStr::new("deeper")).unwrap();
+        rustix::fs::mkdirat(&directory, "deeper", Mode::RWXU).unwrap();
+        directory = walk::open_handle(&directory, OsStr::new("deeper")).unwrap();
     }
-    fs::hard_link(volume.join("file"), walk::proc_path(&folder).join("link")).unwrap();
-    drop(folder);
+    fs::hard_link(volume.join("file"), walk::proc_path(&directory).join("link")).unwrap();
+    drop(directory);
     let test = move || {
         copy_all(&volume, &copy).unwrap();
         assert_eq!(fs::metadata(copy.join("file")).unwrap().nlink(), 2);
@@ -174,9 +174,9 @@ fn depth_is_not_limited_by_paths_descriptors_or_the_stack() {
 }
 
 #[test]
-fn ordinary_user_copies_and_removes_read_only_folders() {
+fn ordinary_user_copies_and_removes_read_only_directories() {
     as_ordinary_user(|| {
-        let Folders { volume, copy, _dir, .. } = folders();
+        let Directories { volume, copy, _dir, .. } = directories();
         fs::create_dir_all(volume.join("modules/closed")).unwrap();
         fs::write(volume.join("modules/closed/file"), "x").unwrap();
         set_mode(&volume.join("modules"), 0o555);
@@ -195,7 +195,7 @@ fn set_user_id_bit_is_kept_only_with_the_owner() {
     if !is_root() {
         return skipped("set-user-id files", "not root");
     }
-    let Folders { volume, outside, copy, _dir: dir } = folders();
+    let Directories { volume, outside, copy, _dir: dir } = directories();
     fs::write(volume.join("program"), "x").unwrap();
     chown(volume.join("program"), Some(1234), Some(1234)).unwrap();
     set_mode(&volume.join("program"), 0o6755);
@@ -216,11 +216,11 @@ fn set_user_id_bit_is_kept_only_with_the_owner() {
 }
 
 #[test]
-fn owner_is_changed_inside_the_folder_only() {
+fn owner_is_changed_inside_the_directory_only() {
     if !is_root() {
         return skipped("owner of a directory's files", "not root");
     }
-    let Folders { volume, outside, _dir, .. } = folders();
+    let Directories { volume, outside, _dir, .. } = directories();
     fs::create_dir(volume.join("sub")).unwrap();
     fs::write(volume.join("sub/file"), "x").unwrap();
     fs::hard_link(volume.join("sub/file"), volume.join("second")).unwrap();
@@ -235,10 +235,10 @@ fn owner_is_changed_inside_the_folder_only() {
 }
 
 #[test]
-fn folder_that_becomes_a_link_during_the_copy_is_not_followed() {
+fn directory_that_becomes_a_link_during_the_copy_is_not_followed() {
     // The copy asks before each step whether it is cancelled. Each round swaps the directory at another step.
     for swap_at in 0..5 {
-        let Folders { volume, outside, copy: to, _dir } = folders();
+        let Directories { volume, outside, copy: to, _dir } = directories();
         fs::create_dir(volume.join("sub")).unwrap();
         fs::write(volume.join("sub/secret"), "own").unwrap();
         let step = Cell::new(0);
@@ -256,8 +256,8 @@ fn folder_that_becomes_a_link_during_the_copy_is_not_followed() {
 }
 
 #[test]
-fn walk_does_not_continue_above_a_folder_that_was_moved_out() {
-    let Folders { volume, outside, _dir, .. } = folders();
+fn walk_does_not_continue_above_a_directory_that_was_moved_out() {
+    let Directories { volume, outside, _dir, .. } = directories();
     fs::create_dir(volume.join("sub")).unwrap();
     let result = walk(&volume, |step| match step {
         Step::Enter(entry) if entry.name == "sub" => fs::rename(volume.join("sub"), outside.join("sub")),
@@ -267,8 +267,8 @@ fn walk_does_not_continue_above_a_folder_that_was_moved_out() {
 }
 
 #[test]
-fn nothing_outside_is_changed_while_folders_and_links_are_swapped() {
-    let Folders { volume, outside, _dir, .. } = folders();
+fn nothing_outside_is_changed_while_directories_and_links_are_swapped() {
+    let Directories { volume, outside, _dir, .. } = directories();
     let owner = || fs::metadata(outside.join("secret")).map(|file| file.uid()).ok();
     let before = owner();
     let is_done = AtomicBool::new(false);

@@ -40,40 +40,40 @@ pub(crate) enum Step<'a> {
 /// A position in a tree. It holds one descriptor at any depth.
 #[derive(Debug)]
 pub(crate) struct Cursor {
-    folder: File,
+    directory: File,
     /// The device and inode of each directory above.
     ancestors: Vec<(u64, u64)>,
 }
 
 impl Cursor {
-    pub(crate) fn new(folder: File) -> Self {
-        Self { folder, ancestors: Vec::new() }
+    pub(crate) fn new(directory: File) -> Self {
+        Self { directory, ancestors: Vec::new() }
     }
 
-    pub(crate) fn folder(&self) -> &File {
-        &self.folder
+    pub(crate) fn directory(&self) -> &File {
+        &self.directory
     }
 
     pub(crate) fn descend(&mut self, child: File) -> io::Result<()> {
-        self.ancestors.push(identity(&self.folder)?);
-        self.folder = child;
+        self.ancestors.push(identity(&self.directory)?);
+        self.directory = child;
         Ok(())
     }
 
     /// Goes back to the directory above, and returns the directory that was left.
     pub(crate) fn ascend(&mut self) -> io::Result<File> {
-        let parent = open_handle(&self.folder, OsStr::new(".."))?;
+        let parent = open_handle(&self.directory, OsStr::new(".."))?;
         // The parent of a directory that was moved can be outside of the tree.
         if self.ancestors.pop() != Some(identity(&parent)?) {
             return Err(io::Error::other("the directory was moved while it was read"));
         }
-        Ok(std::mem::replace(&mut self.folder, parent))
+        Ok(std::mem::replace(&mut self.directory, parent))
     }
 }
 
 /// Opens an entry of a directory with `O_PATH`. For a symbolic link, that is the link itself.
-pub(crate) fn open_handle(folder: &File, name: &OsStr) -> io::Result<File> {
-    Ok(openat(folder, name, OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty())?.into())
+pub(crate) fn open_handle(directory: &File, name: &OsStr) -> io::Result<File> {
+    Ok(openat(directory, name, OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty())?.into())
 }
 
 pub(crate) fn proc_path(handle: &File) -> PathBuf {
@@ -98,10 +98,10 @@ pub(crate) fn open_parent(path: &Path) -> io::Result<(File, &OsStr)> {
 /// in the meantime are left out.
 pub(crate) fn walk(root: &Path, mut visit: impl FnMut(Step<'_>) -> io::Result<()>) -> io::Result<()> {
     let (parent, name) = open_parent(root).map_err(|error| at(root, &error))?;
-    let mut walk = Walk { cursor: Cursor::new(parent), folders: Vec::new() };
+    let mut walk = Walk { cursor: Cursor::new(parent), directories: Vec::new() };
     walk.visit(name, &mut visit).map_err(|error| at(root, &error))?;
-    while let Some(folder) = walk.folders.last_mut() {
-        let name = folder.remaining.pop();
+    while let Some(directory) = walk.directories.last_mut() {
+        let name = directory.remaining.pop();
         let result = match &name {
             Some(name) => walk.visit(name, &mut visit),
             None => walk.leave(&mut visit),
@@ -114,10 +114,10 @@ pub(crate) fn walk(root: &Path, mut visit: impl FnMut(Step<'_>) -> io::Result<()
 struct Walk {
     cursor: Cursor,
     /// The directories from the root to the cursor.
-    folders: Vec<OpenFolder>,
+    directories: Vec<OpenDirectory>,
 }
 
-struct OpenFolder {
+struct OpenDirectory {
     name: OsString,
     /// The entries that were not visited yet.
     remaining: Vec<OsString>,
@@ -125,9 +125,9 @@ struct OpenFolder {
 
 impl Walk {
     fn visit(&mut self, name: &OsStr, visit: &mut impl FnMut(Step<'_>) -> io::Result<()>) -> io::Result<()> {
-        let parent = self.cursor.folder();
+        let parent = self.cursor.directory();
         let handle = match open_handle(parent, name) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound && !self.folders.is_empty() => {
+            Err(error) if error.kind() == io::ErrorKind::NotFound && !self.directories.is_empty() => {
                 return Ok(());
             }
             handle => handle?,
@@ -141,24 +141,24 @@ impl Walk {
         let mut remaining = names.collect::<io::Result<Vec<OsString>>>()?;
         remaining.sort_unstable_by(|one, other| other.cmp(one));
         self.cursor.descend(handle)?;
-        self.folders.push(OpenFolder { name: name.to_owned(), remaining });
+        self.directories.push(OpenDirectory { name: name.to_owned(), remaining });
         Ok(())
     }
 
     fn leave(&mut self, visit: &mut impl FnMut(Step<'_>) -> io::Result<()>) -> io::Result<()> {
-        let Some(OpenFolder { name, .. }) = self.folders.last() else { return Ok(()) };
+        let Some(OpenDirectory { name, .. }) = self.directories.last() else { return Ok(()) };
         let handle = self.cursor.ascend()?;
         let metadata = handle.metadata()?;
-        visit(Step::Leave(Entry { parent: self.cursor.folder(), name, handle: &handle, metadata }))?;
-        self.folders.pop();
+        visit(Step::Leave(Entry { parent: self.cursor.directory(), name, handle: &handle, metadata }))?;
+        self.directories.pop();
         Ok(())
     }
 
     /// The path of the current directory, or of an entry in it, for an error.
     fn path(&self, root: &Path, name: Option<OsString>) -> PathBuf {
         let mut path = root.to_owned();
-        path.extend(self.folders.iter().skip(1).take(MAX_NAMED_DEPTH).map(|folder| &folder.name));
-        path.extend((self.folders.len() > MAX_NAMED_DEPTH + 1).then_some("…"));
+        path.extend(self.directories.iter().skip(1).take(MAX_NAMED_DEPTH).map(|directory| &directory.name));
+        path.extend((self.directories.len() > MAX_NAMED_DEPTH + 1).then_some("…"));
         path.extend(name);
         path
     }

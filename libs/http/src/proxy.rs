@@ -104,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_https_to_other_computers_that_are_not_exempt_takes_the_proxy() {
+    fn only_https_to_other_hosts_that_are_not_exempt_takes_the_proxy() {
         let matcher = Matcher::builder().all("proxy.example:3128").no(".corp.example, 10.0.0.0/8").build();
         let proxies = Proxies(Some(Arc::new(matcher)));
         let is_proxied = |url: &str| proxies.for_url(&url.parse().unwrap()).is_some();

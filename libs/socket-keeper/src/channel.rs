@@ -50,29 +50,29 @@ pub(crate) struct List {
 pub(crate) struct Channel(Socket);
 
 /// The path of a socket has at most 107 bytes, so it leads through a descriptor of its directory.
-fn socket_at(folder: &Path, attach: fn(&Socket, &SockAddr) -> io::Result<()>) -> io::Result<Socket> {
-    let folder = File::open(folder)?;
+fn socket_at(directory: &Path, attach: fn(&Socket, &SockAddr) -> io::Result<()>) -> io::Result<Socket> {
+    let directory = File::open(directory)?;
     let socket = Socket::new(Domain::UNIX, Type::SEQPACKET, None)?;
     socket.set_write_timeout(Some(TIMEOUT))?;
-    attach(&socket, &SockAddr::unix(format!("/proc/self/fd/{}/{FILE}", folder.as_raw_fd()))?)?;
+    attach(&socket, &SockAddr::unix(format!("/proc/self/fd/{}/{FILE}", directory.as_raw_fd()))?)?;
     Ok(socket)
 }
 
 /// Only the own user can connect.
-pub(crate) fn listen(folder: &Path) -> io::Result<Socket> {
-    let path = folder.join(FILE);
+pub(crate) fn listen(directory: &Path) -> io::Result<Socket> {
+    let path = directory.join(FILE);
     if path.exists() {
         fs::remove_file(&path)?;
     }
-    let socket = socket_at(folder, Socket::bind)?;
+    let socket = socket_at(directory, Socket::bind)?;
     fs::set_permissions(path, Permissions::from_mode(0o600))?;
     socket.listen(8)?;
     Ok(socket)
 }
 
 /// Whether the node of this directory has a keeper.
-pub fn is_running(folder: &Path) -> bool {
-    Channel::connect(folder).is_ok()
+pub fn is_running(directory: &Path) -> bool {
+    Channel::connect(directory).is_ok()
 }
 
 impl AsFd for Channel {
@@ -88,8 +88,8 @@ impl Channel {
         Ok(Self(socket))
     }
 
-    pub(crate) fn connect(folder: &Path) -> io::Result<Self> {
-        Self::new(socket_at(folder, Socket::connect)?)
+    pub(crate) fn connect(directory: &Path) -> io::Result<Self> {
+        Self::new(socket_at(directory, Socket::connect)?)
     }
 
     pub(crate) fn is_open(&self) -> bool {

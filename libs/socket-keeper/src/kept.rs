@@ -35,7 +35,7 @@ pub struct KeptSockets(Option<Arc<Mutex<Table>>>);
 
 #[derive(Debug, Default)]
 struct Table {
-    folder: PathBuf,
+    directory: PathBuf,
     keeper: Option<Channel>,
     /// Those of the previous process that this one has not asked for yet.
     inherited: BTreeMap<Key, OwnedFd>,
@@ -48,7 +48,7 @@ struct Table {
 
 impl Table {
     fn connect(&mut self) -> io::Result<List> {
-        let keeper = Channel::connect(&self.folder)?;
+        let keeper = Channel::connect(&self.directory)?;
         let list = keeper.receive()?;
         self.keeper = Some(keeper);
         self.is_sent = false;
@@ -71,9 +71,9 @@ impl Table {
 }
 
 impl KeptSockets {
-    /// Gets the sockets of the previous node of `folder`. There are none if no keeper runs, or that node still does.
-    pub fn take_over(folder: &Path) -> Self {
-        let mut table = Table { folder: folder.to_owned(), ..Table::default() };
+    /// Gets the sockets of the previous node of `directory`. There are none if no keeper runs, or that node still does.
+    pub fn take_over(directory: &Path) -> Self {
+        let mut table = Table { directory: directory.to_owned(), ..Table::default() };
         let sockets = table.connect().unwrap_or_default().sockets;
         table.inherited = sockets.into_iter().filter_map(|socket| Some((key_of(&socket)?, socket))).collect();
         Self(Some(Arc::new(Mutex::new(table))))
@@ -132,7 +132,7 @@ impl KeptSockets {
         let Some(mut table) = self.table() else { return Ok(()) };
         table.keeper.take_if(|keeper| !keeper.is_open());
         if table.keeper.is_none() && table.connect().is_err() {
-            start(channel::listen(&table.folder)?.into())?;
+            start(channel::listen(&table.directory)?.into())?;
             table.connect()?;
         }
         if table.is_sent && table.is_serving && table.notices == notices {

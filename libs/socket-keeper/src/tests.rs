@@ -14,12 +14,12 @@ struct Serving {
     tcp: SocketAddr,
     udp: SocketAddr,
     keeper: JoinHandle<io::Result<()>>,
-    folder: tempfile::TempDir,
+    directory: tempfile::TempDir,
 }
 
 fn serve(hold_time: Duration, notices: Vec<Notice>) -> Serving {
-    let folder = tempfile::tempdir().unwrap();
-    let node = KeptSockets::take_over(folder.path());
+    let directory = tempfile::tempdir().unwrap();
+    let node = KeptSockets::take_over(directory.path());
     let any = "127.0.0.1:0".parse().unwrap();
     let tcp = listen(&node, any).unwrap().local_addr().unwrap();
     let udp = node.bind(Transport::Udp, any, UdpSocket::bind).unwrap().local_addr().unwrap();
@@ -29,7 +29,7 @@ fn serve(hold_time: Duration, notices: Vec<Notice>) -> Serving {
         Ok(())
     });
     deposited.unwrap();
-    Serving { node, tcp, udp, keeper: keeper.unwrap(), folder }
+    Serving { node, tcp, udp, keeper: keeper.unwrap(), directory }
 }
 
 fn listen(node: &KeptSockets, address: SocketAddr) -> io::Result<TcpListener> {
@@ -41,9 +41,9 @@ fn next_node_gets_the_clients_that_came_meanwhile_and_a_second_one_gets_nothing(
     let peer = UdpSocket::bind("127.0.0.1:0").unwrap();
     peer.set_read_timeout(Some(LONG)).unwrap();
     let notice = Notice { to: peer.local_addr().unwrap(), bytes: b"I end".into() };
-    let Serving { node, tcp, udp, keeper, folder } = serve(LONG, vec![notice]);
-    assert!(listen(&KeptSockets::take_over(folder.path()), tcp).is_err());
-    assert_eq!(folder.path().join("keeper.sock").metadata().unwrap().permissions().mode() & 0o777, 0o600);
+    let Serving { node, tcp, udp, keeper, directory } = serve(LONG, vec![notice]);
+    assert!(listen(&KeptSockets::take_over(directory.path()), tcp).is_err());
+    assert_eq!(directory.path().join("keeper.sock").metadata().unwrap().permissions().mode() & 0o777, 0o600);
 
     drop(node);
     let mut bytes = [0; 5];
@@ -52,7 +52,7 @@ fn next_node_gets_the_clients_that_came_meanwhile_and_a_second_one_gets_nothing(
     TcpStream::connect(tcp).unwrap().write_all(b"hello").unwrap();
     peer.send_to(b"query", udp).unwrap();
 
-    let next = KeptSockets::take_over(folder.path());
+    let next = KeptSockets::take_over(directory.path());
     listen(&next, tcp).unwrap().accept().unwrap().0.read_exact(&mut bytes).unwrap();
     assert_eq!(&bytes, b"hello");
     next.bind(Transport::Udp, udp, UdpSocket::bind).unwrap().recv(&mut bytes).unwrap();
@@ -64,9 +64,9 @@ fn next_node_gets_the_clients_that_came_meanwhile_and_a_second_one_gets_nothing(
 
 #[test]
 fn port_moves_to_another_address_and_unused_ones_are_closed() {
-    let Serving { node, tcp, udp, folder, .. } = serve(LONG, Vec::new());
+    let Serving { node, tcp, udp, directory, .. } = serve(LONG, Vec::new());
     drop(node);
-    let next = KeptSockets::take_over(folder.path());
+    let next = KeptSockets::take_over(directory.path());
 
     listen(&next, ([0, 0, 0, 0], tcp.port()).into()).unwrap();
 
@@ -78,13 +78,13 @@ fn port_moves_to_another_address_and_unused_ones_are_closed() {
 
 #[test]
 fn nodes_that_keep_failing_do_not_keep_clients_waiting() {
-    let Serving { node, tcp, keeper, folder, .. } = serve(Duration::from_secs(1), Vec::new());
+    let Serving { node, tcp, keeper, directory, .. } = serve(Duration::from_secs(1), Vec::new());
     drop(node);
     let has_ended = (0..600).any(|_| {
-        drop(KeptSockets::take_over(folder.path()));
+        drop(KeptSockets::take_over(directory.path()));
         std::thread::sleep(LONG / 600);
         keeper.is_finished()
     });
-    assert!(has_ended && !is_running(folder.path()));
+    assert!(has_ended && !is_running(directory.path()));
     assert_eq!(TcpStream::connect(tcp).unwrap_err().kind(), io::ErrorKind::ConnectionRefused);
 }

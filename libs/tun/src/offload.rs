@@ -184,7 +184,7 @@ impl Joined {
         let equal =
             ip.into_iter().chain([tcp..tcp + 4, tcp + 8..tcp + 13, tcp + 14..tcp + 16, tcp + 18..payload]);
         more <= self.size
-            && length % self.size == 0
+            && length.is_multiple_of(self.size)
             && joined.len() + more <= usize::from(u16::MAX)
             && joined[tcp + FLAGS] == ACK
             && layout.sequence(packet) == layout.sequence(joined).wrapping_add(length as u32)

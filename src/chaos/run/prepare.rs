@@ -124,12 +124,12 @@ pub(super) fn check(
 
 /// The command that deploys an app again: one that the scenario describes, or else the user's own.
 fn deploy_words(
-    folder: &Path,
+    directory: &Path,
     app: &str,
     options: &[String],
     own: Option<&(PathBuf, Vec<String>)>,
 ) -> Vec<String> {
-    let described = folder.join(format!("{app}.toml"));
+    let described = directory.join(format!("{app}.toml"));
     let (config, command) = match own {
         Some((config, command)) if !described.exists() => (config.clone(), command.clone()),
         Some(_) | None => (described, Vec::new()),
@@ -171,7 +171,7 @@ impl RunContext<'_> {
     ) -> anyhow::Result<RunRecord> {
         // A running cluster has the sample app already.
         let sample_app = own.and_then(|_| scenario.sample_app());
-        let writes = WritesFolder::new(scenario, cluster)?;
+        let writes = WritesDirectory::new(scenario, cluster)?;
         let described = scenario.apps.iter().chain(&sample_app).cloned().map(|app| match &writes {
             Some(writes) if app.is_sample => app.with_writes(&writes.place),
             Some(_) | None => app,
@@ -214,13 +214,13 @@ impl RunContext<'_> {
             cluster: Some(cluster.name.clone()),
             environment: self.ctx.environment.clone(),
         };
-        let folder = self.config_folder(cluster);
+        let directory = self.config_directory(cluster);
         let own = self.args.config.clone().map(|config| (config, self.args.command.clone()));
         let run = self.interpreter.run;
         Arc::new(move |words, cancellation| {
             let result = match words {
                 [deploy, app, options @ ..] if deploy == "deploy" && !app.starts_with('-') => {
-                    run(&deploy_words(&folder, app, options, own.as_ref()), &ctx, &cancellation)
+                    run(&deploy_words(&directory, app, options, own.as_ref()), &ctx, &cancellation)
                 }
                 words => run(words, &ctx, &cancellation),
             };
@@ -229,7 +229,7 @@ impl RunContext<'_> {
     }
 
     /// The directory with the `fly.toml` of each app that the scenario describes.
-    fn config_folder(&self, cluster: &ClusterJson) -> PathBuf {
+    fn config_directory(&self, cluster: &ClusterJson) -> PathBuf {
         self.home.join(&cluster.name).join("nodes")
     }
 
@@ -241,7 +241,7 @@ impl RunContext<'_> {
         cluster: &ClusterJson,
         scenario: &Scenario,
     ) -> anyhow::Result<Deploy> {
-        let path = self.config_folder(cluster).join(format!("{}.toml", app.name));
+        let path = self.config_directory(cluster).join(format!("{}.toml", app.name));
         std::fs::write(&path, &app.config).with_context(|| format!("write {}", path.display()))?;
         if app.regions.is_empty() && app.machines == 1 {
             return deploy_to(path, Placement::EachNode);
@@ -281,11 +281,11 @@ impl RunContext<'_> {
 }
 
 /// The place in which the sample app keeps the ids of writes. A directory is removed when this is dropped.
-struct WritesFolder {
+struct WritesDirectory {
     place: WritesPlace,
 }
 
-impl WritesFolder {
+impl WritesDirectory {
     /// Returns `None` if the load only reads.
     fn new(scenario: &Scenario, cluster: &ClusterJson) -> anyhow::Result<Option<Self>> {
         if scenario.loads.iter().all(Load::is_safe) {
@@ -296,20 +296,21 @@ impl WritesFolder {
         if cluster.isolation != "portable" {
             return Ok(Some(Self { place: WritesPlace::Volume }));
         }
-        let folder = std::env::temp_dir().join(format!("skein-writes-{:x}", fastrand::u64(..)));
-        std::fs::create_dir(&folder).with_context(|| format!("make {}", folder.display()))?;
+        let directory = std::env::temp_dir().join(format!("skein-writes-{:x}", fastrand::u64(..)));
+        std::fs::create_dir(&directory).with_context(|| format!("make {}", directory.display()))?;
         // All users can add files, and remove only their own.
         let mode = std::fs::Permissions::from_mode(0o1777);
-        std::fs::set_permissions(&folder, mode).with_context(|| format!("open {}", folder.display()))?;
-        Ok(Some(Self { place: WritesPlace::Folder(folder.display().to_string()) }))
+        std::fs::set_permissions(&directory, mode)
+            .with_context(|| format!("open {}", directory.display()))?;
+        Ok(Some(Self { place: WritesPlace::Directory(directory.display().to_string()) }))
     }
 }
 
-impl Drop for WritesFolder {
+impl Drop for WritesDirectory {
     fn drop(&mut self) {
-        if let WritesPlace::Folder(folder) = &self.place {
+        if let WritesPlace::Directory(directory) = &self.place {
             // An error is ignored: the system removes old temporary files too.
-            let _removed = std::fs::remove_dir_all(folder);
+            let _removed = std::fs::remove_dir_all(directory);
         }
     }
 }

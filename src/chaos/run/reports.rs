@@ -8,9 +8,10 @@ use skein_chaos::{RunRecord, report};
 /// Checks that the reports can be written, before anything starts.
 pub(super) fn check(paths: &[PathBuf]) -> anyhow::Result<()> {
     for path in paths {
-        let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
-        if !folder.is_dir() {
-            bail!("--report {}: there is no directory {}", path.display(), folder.display());
+        let directory =
+            path.parent().filter(|directory| !directory.as_os_str().is_empty()).unwrap_or(Path::new("."));
+        if !directory.is_dir() {
+            bail!("--report {}: there is no directory {}", path.display(), directory.display());
         }
         if path.is_dir() {
             bail!("--report {}: this is a directory; name a file in it", path.display());

@@ -21,7 +21,7 @@ fn try_read(files: &[(&str, &str)], command: &[&str]) -> Result<Project, String>
     let file = skein_app_config::load(files[0].1, Format::Toml).config.unwrap();
     let command: Vec<String> = command.iter().map(|word| (*word).to_owned()).collect();
     let sources = Sources {
-        folder: dir.path(),
+        directory: dir.path(),
         config: Path::new(files[0].0),
         file: &file,
         command: &command,
@@ -33,7 +33,7 @@ fn try_read(files: &[(&str, &str)], command: &[&str]) -> Result<Project, String>
     for text in commands.values_mut().flatten().chain(env.values_mut()).chain(notes) {
         *text = shorten(text);
     }
-    project.folder = shorten(project.folder.to_str().unwrap()).into();
+    project.directory = shorten(project.directory.to_str().unwrap()).into();
     Ok(project)
 }
 
@@ -138,7 +138,7 @@ fn rails_app_gets_the_variables_the_entry_point_and_the_signal_of_its_image() {
     );
     let env: Vec<_> = project.env.iter().map(|(name, value)| format!("{name}={value}")).collect();
     assert_eq!(env, ["DATA=/var/d/x", "DB=@/bin/a.db", "LIBS=@/bin", "RAILS_ENV=production", "ROOT=/shop"]);
-    assert_eq!((project.stop_signal.as_deref(), project.folder.to_str()), (Some("SIGQUIT"), Some("@")));
+    assert_eq!((project.stop_signal.as_deref(), project.directory.to_str()), (Some("SIGQUIT"), Some("@")));
     assert_says(&project, "image: BUNDLE_PATH, GEMS, HOME, PATH, TOOLS, BUNDLE_DEPLOYMENT");
     assert_says(&project, "left out: RUN, USER");
     assert_says(&project, "/rails/tmp/pid (here ./tmp/pid)");
@@ -156,12 +156,12 @@ fn named_dockerfile_is_beside_the_configuration_and_must_exist() {
         ("admin/Dockerfile", "FROM a\nWORKDIR /app\nCOPY admin/ .\nCMD [\"node\", \"/app/fly.toml\"]");
     let project = read(&[named, shop, admin]);
     assert_eq!(
-        (project.commands["app"].join(" ").as_str(), project.folder.to_str()),
+        (project.commands["app"].join(" ").as_str(), project.directory.to_str()),
         ("node ./fly.toml", Some("@/admin"))
     );
     let given = try_read(&[named, shop, admin], &["node", "admin/a.js"]).unwrap();
     assert_eq!(
-        (given.commands["app"].join(" ").as_str(), given.folder.to_str()),
+        (given.commands["app"].join(" ").as_str(), given.directory.to_str()),
         ("node admin/a.js", Some("@"))
     );
     let error = try_read(&[named, shop], &[]).unwrap_err();
@@ -187,10 +187,10 @@ fn given_command_applies_to_groups_without_one() {
 }
 
 #[test]
-fn paths_into_the_folder_follow_its_copy() {
+fn paths_into_the_directory_follow_its_copy() {
     let words = ["sh", "-c", "cat /shop/a /shopping/b >/shop; X=/shop/c:/shop/d /my/shop"].map(str::to_owned);
     let mut project =
-        Project { folder: "/shop".into(), release_command: Some(words.into()), ..Project::default() };
+        Project { directory: "/shop".into(), release_command: Some(words.into()), ..Project::default() };
     project.move_to("/app");
     assert_eq!(project.release_command.unwrap()[2], "cat /app/a /shopping/b >/app; X=/app/c:/app/d /my/shop");
 }

@@ -65,9 +65,10 @@ pub fn main() -> ExitCode {
     let env = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
     // Machines without a file system of their own share the directory.
     let machine = env("FLY_MACHINE_ID");
-    let file =
-        |folder: String| Path::new(&folder).join(format!("writes-{}", machine.as_deref().unwrap_or("0")));
-    let writes = match env("WRITES_FOLDER").map(|folder| Writes::in_file(&file(folder))) {
+    let file = |directory: String| {
+        Path::new(&directory).join(format!("writes-{}", machine.as_deref().unwrap_or("0")))
+    };
+    let writes = match env("WRITES_FOLDER").map(|directory| Writes::in_file(&file(directory))) {
         None => Writes::default(),
         Some(Ok(writes)) => writes,
         Some(Err(error)) => {

@@ -77,8 +77,8 @@ mod tests {
 
     #[test]
     fn ids_in_a_file_survive_the_process() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("writes");
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("writes");
         let writes = Writes::in_file(&path).unwrap();
         writes.add("a").unwrap();
         writes.add("b").unwrap();
@@ -94,8 +94,8 @@ mod tests {
 
     #[test]
     fn incomplete_line_is_removed_after_a_failed_write() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("writes");
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("writes");
         let writes = Writes::in_file(&path).unwrap();
         writes.add("a").unwrap();
         let mut file = OpenOptions::new().append(true).open(&path).unwrap();

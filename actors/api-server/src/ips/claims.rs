@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use axum::http::HeaderMap;
 use skein_api_types::releases::Target;
 use skein_model::AppId;
+use skein_model::cluster_view::ClusterView;
 use skein_model::facts::{ADDRESSES_LEVEL, Allocation, App, Command, Facts, MAX_PUBLIC_PORTS, Refusal};
 use skein_model::service::{PublicPort, ServicePorts};
-use skein_model::snapshot::Snapshot;
 
 use super::servers::{self, Trial};
 use crate::ApiState;
@@ -43,12 +43,12 @@ pub(super) fn check_unclaimed<'a>(
 
 /// One of `wanted` at which another app is served by host name.
 fn shared_by_others(
-    snapshot: &Snapshot,
+    cluster_view: &ClusterView,
     facts: &Facts,
     app: AppId,
     wanted: &BTreeSet<PublicPort>,
 ) -> Option<PublicPort> {
-    snapshot.apps.values().filter(|other| other.app.id != app).find_map(|other| {
+    cluster_view.apps.values().filter(|other| other.app.id != app).find_map(|other| {
         other.ports().into_iter().filter(|range| range.is_by_name()).find_map(|range| {
             let mut common =
                 wanted.range(PublicPort::Tcp(range.first)..=PublicPort::Tcp(range.last)).copied();

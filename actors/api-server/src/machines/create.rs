@@ -62,9 +62,9 @@ pub(super) async fn create(
             None => {
                 let request = ImageRequest { state: &state, caller, headers: &headers, app: &app };
                 let unfit = request.unfit_nodes(config).await?;
-                let snapshot = state.node().reader.load();
+                let cluster_view = state.node().reader.load();
                 choose_fit_node(
-                    &snapshot,
+                    &cluster_view,
                     &unfit,
                     &state.node().regions,
                     requested_region,
@@ -77,8 +77,8 @@ pub(super) async fn create(
     let naming_leader = name.as_ref().and_then(|_| naming::naming_leader(&state));
     if let Some(naming_leader) = naming_leader.filter(|_| !forward::is_decided_here(&headers)) {
         // Without a region, the other node would choose the one that is nearest to itself.
-        let snapshot = state.node().reader.load();
-        body.region = snapshot.nodes.get(&node).map(|node| node.record.region.to_string());
+        let cluster_view = state.node().reader.load();
+        body.region = cluster_view.nodes.get(&node).map(|node| node.record.region.to_string());
         let call = forward::call_to_decide(&state, &headers, "POST", target(&app), bytes(&body)?);
         return create_at(&state, app.id, naming_leader, call).await;
     }
@@ -175,8 +175,8 @@ pub(super) fn check_public_ports(
     {
         return Ok(());
     }
-    let snapshot = state.node().reader.load();
-    let machines = snapshot.apps.get(&app).into_iter().flat_map(|app| app.machines.values());
+    let cluster_view = state.node().reader.load();
+    let machines = cluster_view.apps.get(&app).into_iter().flat_map(|app| app.machines.values());
     let configs = machines.filter_map(|machine| machine.config.as_deref()).chain([config]);
     Ok(check_ports_for_shared_address(configs)?)
 }

@@ -16,7 +16,7 @@ use skein_model::region::RegionCode;
 use skein_model::{MachineId, NodeNumber, VersionId};
 use skein_releases::remembered_machines;
 
-use super::target::from_snapshot;
+use super::target::from_cluster_view;
 use crate::auth::Caller;
 use crate::body::{Params, ok};
 use crate::error::ApiError;
@@ -166,8 +166,8 @@ pub(super) async fn remote_machines(
     target: &str,
 ) -> RemoteMachines {
     let OtherNodes { mut alive, mut unheard, .. } = OtherNodes::of(state);
-    let snapshot = state.node().reader.load();
-    let known = || snapshot.apps.get(&app.id).into_iter().flat_map(|view| view.machines.values());
+    let cluster_view = state.node().reader.load();
+    let known = || cluster_view.apps.get(&app.id).into_iter().flat_map(|view| view.machines.values());
     let mut with_machines: BTreeSet<NodeNumber> = known().map(|machine| machine.node).collect();
     if let Some(latest) = state.facts().latest_release(app.id) {
         with_machines.extend(latest.machines.values().map(|machine| machine.node));
@@ -179,7 +179,7 @@ pub(super) async fn remote_machines(
     unheard.retain(is_silent);
     let last_known = known()
         .filter(|machine| is_silent(&machine.node))
-        .filter_map(|machine| Some(from_snapshot(app, machine, snapshot.nodes.get(&machine.node)?)))
+        .filter_map(|machine| Some(from_cluster_view(app, machine, cluster_view.nodes.get(&machine.node)?)))
         .chain(
             (!unheard.is_empty())
                 .then(|| remembered_machines(&state.facts(), app.id))

@@ -17,7 +17,7 @@ use crate::{ApiState, silence};
 /// The node that handles calls which create a named Machine, if it is not this one. Without a reachable leader, each
 /// node handles its own calls, and simultaneous calls through different nodes can then get the same name.
 pub(super) fn naming_leader(state: &ApiState) -> Option<NodeNumber> {
-    let leader = state.node().registry.status().leader?;
+    let leader = state.node().cluster_store.status().leader?;
     let is_alive = state.node().reader.load().nodes.get(&leader).is_some_and(|node| node.alive);
     (is_alive && leader != state.node().number).then_some(leader)
 }

@@ -92,12 +92,13 @@ pub(crate) async fn at_owner(
 }
 
 fn known_owner(state: &ApiState, app: AppId, id: MachineId) -> Option<NodeNumber> {
-    let snapshot = state.node().reader.load();
+    let cluster_view = state.node().reader.load();
     let facts = state.facts();
     let released = facts.latest_release(app).and_then(|latest| Some(latest.machines.get(&id)?.node));
-    let unheard = released.filter(|node| facts.node(*node).is_some() && !snapshot.nodes.contains_key(node));
-    let Some(view) = snapshot.apps.get(&app) else { return unheard };
-    let alive = |node: &NodeNumber| snapshot.nodes.get(node).is_some_and(|node| node.alive);
+    let unheard =
+        released.filter(|node| facts.node(*node).is_some() && !cluster_view.nodes.contains_key(node));
+    let Some(view) = cluster_view.apps.get(&app) else { return unheard };
+    let alive = |node: &NodeNumber| cluster_view.nodes.get(node).is_some_and(|node| node.alive);
     let claims = || view.machines.keys().filter(|(machine, _)| *machine == id).map(|(_, node)| *node);
     claims().find(alive).or_else(|| claims().next()).or(unheard)
 }

@@ -4,9 +4,9 @@ use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
 use skein_api_types::machines::UNREACHABLE;
 use skein_clock as clock;
+use skein_model::cluster_view::{MachineView, NodeView};
 use skein_model::facts::App;
 use skein_model::machine::MachineJson;
-use skein_model::snapshot::{MachineView, NodeView};
 use skein_model::{MachineId, sixpn};
 use skein_releases::remembered_machines;
 
@@ -37,9 +37,9 @@ impl<S: Sync> FromRequestParts<S> for TargetMachine {
 
 /// The last known state of a Machine whose node does not answer.
 pub(super) fn last_known_machine(state: &ApiState, app: &App, id: MachineId) -> Option<MachineJson> {
-    let snapshot = state.node().reader.load();
-    match snapshot.machine(id).filter(|machine| machine.record.app == app.id) {
-        Some(machine) => Some(from_snapshot(app, machine, snapshot.nodes.get(&machine.node)?)),
+    let cluster_view = state.node().reader.load();
+    match cluster_view.machine(id).filter(|machine| machine.record.app == app.id) {
+        Some(machine) => Some(from_cluster_view(app, machine, cluster_view.nodes.get(&machine.node)?)),
         None => remembered_machines(&state.facts(), app.id)
             .into_iter()
             .map(|(_, machine)| machine)
@@ -49,7 +49,7 @@ pub(super) fn last_known_machine(state: &ApiState, app: &App, id: MachineId) -> 
 
 /// Builds a Machine's JSON from the cluster view. The name, the events and the results of checks are missing, because
 /// gossip does not carry them.
-pub(super) fn from_snapshot(app: &App, machine: &MachineView, node: &NodeView) -> MachineJson {
+pub(super) fn from_cluster_view(app: &App, machine: &MachineView, node: &NodeView) -> MachineJson {
     let record = &machine.record;
     let config = machine.config.as_deref().cloned().unwrap_or_default();
     let version_ms = record.version.0.timestamp_ms();

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use proptest::prelude::*;
+use skein_model::cluster_view::ClusterView;
 use skein_model::machine::MachineState;
 use skein_model::record::MachineRecord;
 use skein_model::region::Regions;
-use skein_model::snapshot::Snapshot;
 
 use super::{PlacementError, choose_fit_node, choose_node};
 use crate::test_nodes;
@@ -14,7 +14,7 @@ use crate::test_nodes;
 /// A node: number, region, number of Machines, alive, draining.
 type Row = (u32, &'static str, u64, bool, bool);
 
-fn snapshot(rows: &[Row]) -> Snapshot {
+fn cluster_view(rows: &[Row]) -> ClusterView {
     let nodes = rows.iter().map(|&(number, region, machines, alive, draining)| {
         let machine = |n: u64| {
             let id = skein_model::MachineId::from_bits(u64::from(number) << 20 | n);
@@ -40,12 +40,12 @@ fn snapshot(rows: &[Row]) -> Snapshot {
         node.machines = (0..machines).map(machine).collect();
         node
     });
-    test_nodes::snapshot(nodes)
+    test_nodes::cluster_view(nodes)
 }
 
 fn place(rows: &[Row], wanted: Option<&str>, preferred: &[&str]) -> Result<u32, PlacementError> {
     let preferred: Vec<_> = preferred.iter().map(|region| region.parse().unwrap()).collect();
-    choose_node(&snapshot(rows), &Regions::default(), wanted, &preferred).map(|number| number.0)
+    choose_node(&cluster_view(rows), &Regions::default(), wanted, &preferred).map(|number| number.0)
 }
 
 #[test]
@@ -96,11 +96,11 @@ proptest! {
 
 #[test]
 fn machine_goes_only_to_a_node_that_can_run_its_image() {
-    let snapshot =
-        snapshot(&[(1, "iad", 0, true, false), (2, "iad", 9, true, false), (3, "lhr", 0, true, false)]);
+    let cluster_view =
+        cluster_view(&[(1, "iad", 0, true, false), (2, "iad", 9, true, false), (3, "lhr", 0, true, false)]);
     let unfit = [1, 3].map(skein_model::NodeNumber).into();
     let choose =
-        |region| choose_fit_node(&snapshot, &unfit, &Regions::default(), region, &[]).map(|node| node.0);
+        |region| choose_fit_node(&cluster_view, &unfit, &Regions::default(), region, &[]).map(|node| node.0);
     assert_eq!((choose(None), choose(Some("iad"))), (Ok(2), Ok(2)));
     assert_eq!(choose(Some("lhr")), Err(PlacementError::Unfit));
 }

@@ -206,12 +206,12 @@ impl Fleet for NodeFleet {
     async fn nodes(&self) -> Result<Vec<KnownNode>, FleetError> {
         let own = self.state.node();
         let mut foreign_images = own.images.foreign_images(self.app).await;
-        let snapshot = own.reader.load();
+        let cluster_view = own.reader.load();
         let facts = self.state.facts();
         let mut nodes: Vec<_> = facts.nodes().collect();
         nodes.sort_by_cached_key(|node| own.regions.distance_km(own.region, node.region) as u32);
         let known = nodes.into_iter().map(|node| {
-            let view = snapshot.nodes.get(&node.number);
+            let view = cluster_view.nodes.get(&node.number);
             KnownNode {
                 name: node.name.clone(),
                 region: view.map_or(node.region, |view| view.record.region).to_string(),

@@ -11,7 +11,7 @@ use skein_model::record::MachineRecord;
 use skein_model::{AppId, MachineId, NodeName, NodeNumber, VolumeId};
 use skein_node::LocalTasks;
 use skein_releases::fleet::{FleetError, Host, LocalStatus, LocalTask};
-use skein_storage::registry::Registry as _;
+use skein_storage::cluster_store::ClusterStore as _;
 use tokio::sync::watch;
 
 use super::fleet::NodeFleet;
@@ -29,7 +29,7 @@ pub(super) struct NodeHost {
 
 impl NodeHost {
     pub(super) fn new(state: &ApiState) -> Self {
-        let local_tasks = LocalTasks::new(state.node().machines.clone(), state.node().registry.clone());
+        let local_tasks = LocalTasks::new(state.node().machines.clone(), state.node().cluster_store.clone());
         Self { state: state.clone(), local_tasks: Arc::new(local_tasks) }
     }
 }
@@ -43,17 +43,17 @@ impl Host for NodeHost {
     }
 
     fn facts(&self) -> watch::Receiver<(u64, Arc<Facts>)> {
-        self.state.node().registry.watch()
+        self.state.node().cluster_store.watch()
     }
 
     fn local_status(&self) -> LocalStatus {
-        let registry = &self.state.node().registry;
+        let cluster_store = &self.state.node().cluster_store;
         LocalStatus {
             now_ms: clock::unix_ms(),
-            snapshot: self.state.node().reader.load(),
-            is_leader: registry.status().leader == Some(self.number()),
-            trusts_registry: registry.outdated().is_none(),
-            is_connected: registry.current_ago().is_some_and(|ago| ago < CONNECTED_WITHIN),
+            cluster_view: self.state.node().reader.load(),
+            is_leader: cluster_store.status().leader == Some(self.number()),
+            trusts_cluster_store: cluster_store.outdated().is_none(),
+            is_connected: cluster_store.current_ago().is_some_and(|ago| ago < CONNECTED_WITHIN),
         }
     }
 
@@ -86,7 +86,7 @@ impl Host for NodeHost {
     }
 
     async fn catch_up(&self) -> Result<(), FleetError> {
-        Ok(self.state.node().registry.catch_up().await.map_err(ApiError::from)?)
+        Ok(self.state.node().cluster_store.catch_up().await.map_err(ApiError::from)?)
     }
 
     async fn copy_volume(

@@ -253,16 +253,16 @@ impl TestNode {
 
 /// Runs a node until `test` ends.
 async fn with_test_node(test: impl AsyncFnOnce(TestNode)) {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let config = format!(
         "name = \"iad-1\"\nregion = \"iad\"\nbootstrap = true\nisolation = \"portable\"\nlog = \"error\"\n\
          data_dir = {:?}\n[dns]\nupstreams = []\n[acme]\nresolvers = [\"127.0.0.1:9\"]\n",
-        folder.path()
+        directory.path()
     );
     let config: NodeConfig = toml::from_str(&config).unwrap();
     tokio::select! {
         result = async move { let node = node::Node::start(config, &Default::default()).await?; let api = crate::api(node.handle()); node.serve(api).await } => panic!("the node ended: {result:?}"),
-        () = async { test(TestNode::connect(folder.path()).await).await } => {}
+        () = async { test(TestNode::connect(directory.path()).await).await } => {}
     }
 }
 

@@ -147,8 +147,8 @@ pub(super) async fn create_join_token(
         return Err(ApiError::bad_request("uses and ttl_seconds must be at least 1"));
     }
     let node = state.node();
-    let snapshot = state.node().reader.load();
-    let alive = |number| snapshot.nodes.get(&number).is_some_and(|node| node.alive);
+    let cluster_view = state.node().reader.load();
+    let alive = |number| cluster_view.nodes.get(&number).is_some_and(|node| node.alive);
     let own = (node.number, node.record.borrow().backhaul);
     let now_ms = clock::unix_ms();
     let text = JoinTokenText {

@@ -18,7 +18,7 @@ use crate::{ApiState, volumes::run_to_completion};
 fn node_for(state: &ApiState, store: Option<&BackupStore>) -> Result<Option<NodeNumber>, ApiError> {
     match store {
         Some(store) => store.node.as_ref().map(|name| number_of(state, name.as_str())).transpose(),
-        None => Ok(skein_backups::maker(&state.facts(), state.node().registry.status().leader)),
+        None => Ok(skein_backups::maker(&state.facts(), state.node().cluster_store.status().leader)),
     }
 }
 
@@ -76,8 +76,8 @@ pub(super) async fn restore(
 ) -> Result<Response, ApiError> {
     // One node carries out all restores, so that a repeated call waits for the first one.
     let node = node_for(&state, request.store.as_ref())?;
-    let is_folder = request.store.as_ref().is_some_and(BackupStore::is_folder);
-    let node = node.or(state.node().registry.status().leader.filter(|_| !is_folder));
+    let is_directory = request.store.as_ref().is_some_and(BackupStore::is_directory);
+    let node = node.or(state.node().cluster_store.status().leader.filter(|_| !is_directory));
     if let Some(response) = unless_here(&state, node, &parts, (&request, BACKUP_TIMEOUT)).await? {
         return Ok(response);
     }

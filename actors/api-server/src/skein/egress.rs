@@ -26,7 +26,7 @@ use crate::body::complete::{json, ok};
 use crate::body::{JsonBody, no_content};
 use crate::error::ApiError;
 use crate::machines::TargetMachine;
-use crate::silence::machine_not_in_snapshot;
+use crate::silence::machine_not_in_cluster_view;
 
 /// How long a node may take to say which addresses it offers.
 const OFFER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -81,9 +81,9 @@ pub(super) async fn allocate(
             (region.map_err(|error| ApiError::bad_request(error.to_string()))?.code, None)
         }
         (None, Some(machine)) => {
-            let snapshot = state.node().reader.load();
-            let found = snapshot.machine(machine).filter(|machine| machine.record.app == app);
-            let found = found.ok_or_else(|| machine_not_in_snapshot(&state))?;
+            let cluster_view = state.node().reader.load();
+            let found = cluster_view.machine(machine).filter(|machine| machine.record.app == app);
+            let found = found.ok_or_else(|| machine_not_in_cluster_view(&state))?;
             (found.region, Some((machine, found.node)))
         }
     };
@@ -101,8 +101,8 @@ async fn candidates(
     state: &ApiState,
     region: RegionCode,
 ) -> Result<Vec<(NodeNumber, AddressPair)>, ApiError> {
-    let snapshot = state.node().reader.load();
-    let in_region = snapshot.nodes.iter().filter(|(_, node)| node.record.region == region && node.alive);
+    let cluster_view = state.node().reader.load();
+    let in_region = cluster_view.nodes.iter().filter(|(_, node)| node.record.region == region && node.alive);
     let mut offers = JoinSet::new();
     for (number, node) in in_region {
         let number = *number;

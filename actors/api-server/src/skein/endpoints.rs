@@ -7,11 +7,11 @@ use axum::http::HeaderMap;
 use axum::response::Response;
 use bytes::Bytes;
 use skein_api_types::{EndpointJson, EndpointRequest};
+use skein_model::cluster_view::{AppView, ClusterView, MachineView};
 use skein_model::edges::{self, Edge, Unready};
 use skein_model::facts::{AddressKind, App, Facts};
 use skein_model::region::{RegionCode, Regions};
 use skein_model::service::PublicPort;
-use skein_model::snapshot::{AppView, MachineView, Snapshot};
 use skein_model::suspicion::Proximity;
 use skein_model::{AppId, NodeName, NodeNumber};
 use tokio::task::JoinSet;
@@ -77,8 +77,8 @@ fn requested_transport(
 
 /// Refuses a UDP port that no Machine of the app serves. Before the first deploy, and until the configurations of all
 /// Machines have arrived, every port is accepted.
-fn check_udp_service(snapshot: &Snapshot, app: &App, port: u16) -> Result<(), ApiError> {
-    let Some(view) = snapshot.apps.get(&app.id) else { return Ok(()) };
+fn check_udp_service(cluster_view: &ClusterView, app: &App, port: u16) -> Result<(), ApiError> {
+    let Some(view) = cluster_view.apps.get(&app.id) else { return Ok(()) };
     let is_known =
         !view.machines.is_empty() && view.machines.values().all(|machine| machine.config.is_some());
     if !is_known || view.has_service(PublicPort::Udp(port)) {
@@ -198,8 +198,8 @@ async fn local_tcp_endpoints(
 ) -> Result<Vec<EndpointJson>, ApiError> {
     let node = state.node();
     let mut endpoints = Vec::new();
-    let snapshot = node.reader.load();
-    let redirects = snapshot.apps.get(&app.id).is_some_and(|app| redirects_to_https(app, port));
+    let cluster_view = node.reader.load();
+    let redirects = cluster_view.apps.get(&app.id).is_some_and(|app| redirects_to_https(app, port));
     for (ip, kind) in addresses_at(&state.facts(), node.number, app.id) {
         let public = SocketAddr::new(ip, port);
         let owner = owner(kind, app);
@@ -249,34 +249,34 @@ async fn remote_endpoints(
 
 /// The nodes that the request selects, by number.
 fn nodes(state: &ApiState, request: &EndpointRequest) -> Result<Vec<(NodeNumber, NodeName)>, ApiError> {
-    let snapshot = state.node().reader.load();
-    let with_name = |number: NodeNumber| Some((number, snapshot.nodes.get(&number)?.record.name.clone()));
+    let cluster_view = state.node().reader.load();
+    let with_name = |number: NodeNumber| Some((number, cluster_view.nodes.get(&number)?.record.name.clone()));
     if let Some(name) = &request.node {
-        let found = snapshot.nodes.values().find(|node| node.record.name == *name);
-        let names = || snapshot.nodes.values().map(|node| &node.record.name);
+        let found = cluster_view.nodes.values().find(|node| node.record.name == *name);
+        let names = || cluster_view.nodes.values().map(|node| &node.record.name);
         let found = found.ok_or_else(|| silence::no_node(name.as_str(), names()))?;
         return Ok(with_name(found.record.number).into_iter().collect());
     }
     if let Some(from) = &request.from {
         let regions = &state.node().regions;
         let from = regions.find(from).map_err(|error| ApiError::bad_request(error.to_string()))?.code;
-        let anycast_node = anycast_node(&snapshot, regions, from, &*state.node().peers);
+        let anycast_node = anycast_node(&cluster_view, regions, from, &*state.node().peers);
         let anycast_node = anycast_node.ok_or_else(|| ApiError::unavailable("no node accepts clients"))?;
         return Ok(with_name(anycast_node).into_iter().collect());
     }
-    let alive = snapshot.nodes.iter().filter(|(_, node)| node.alive);
+    let alive = cluster_view.nodes.iter().filter(|(_, node)| node.alive);
     Ok(alive.filter_map(|(number, _)| with_name(*number)).collect())
 }
 
 /// The node that anycast would choose for a client in a region: the nearest live node that is not draining. Nodes that
 /// are suspected to have failed are used only if there are no others.
 fn anycast_node(
-    snapshot: &Snapshot,
+    cluster_view: &ClusterView,
     regions: &Regions,
     from: RegionCode,
     peers: &dyn Proximity,
 ) -> Option<NodeNumber> {
-    let accepting = snapshot.nodes.iter().filter(|(_, node)| node.alive && !node.record.draining);
+    let accepting = cluster_view.nodes.iter().filter(|(_, node)| node.alive && !node.record.draining);
     let edges = accepting.map(|(number, node)| Edge {
         node: *number,
         region: node.record.region,
@@ -308,9 +308,10 @@ mod tests {
             node.record.draining = draining;
             node
         });
-        let snapshot = test_nodes::snapshot(nodes);
+        let cluster_view = test_nodes::cluster_view(nodes);
         let suspects = SuspectedPeers(suspects.to_vec());
-        anycast_node(&snapshot, &Regions::default(), from.parse().unwrap(), &suspects).map(|number| number.0)
+        anycast_node(&cluster_view, &Regions::default(), from.parse().unwrap(), &suspects)
+            .map(|number| number.0)
     }
 
     #[test]

@@ -81,8 +81,8 @@ pub(super) async fn requests(
     let mut found = node.edge.requests(limit, is_selected);
     if !forwarded {
         let target = forward::target(&uri);
-        let snapshot = node.reader.load();
-        let others = snapshot.nodes.iter().filter(|(number, other)| {
+        let cluster_view = node.reader.load();
+        let others = cluster_view.nodes.iter().filter(|(number, other)| {
             let is_selected = filter.region.is_none_or(|region| region == other.record.region);
             other.alive && is_selected && **number != node.number
         });

@@ -7,7 +7,7 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use serde::Serialize;
 use skein_clock as clock;
-use skein_model::snapshot::Snapshot;
+use skein_model::cluster_view::ClusterView;
 use skein_model::wire::Query;
 use skein_model::{MachineId, NodeName, NodeNumber};
 use skein_routing::explain::{RecordedStep, RequestRecord, RequestRef, lines};
@@ -45,12 +45,12 @@ pub(super) async fn explain(
     let deadline = clock::now() + max_wait;
     let mut pause = FIRST_PAUSE;
     loop {
-        let snapshot = state.node().reader.load();
-        let edges = Edges::of(&snapshot, request);
+        let cluster_view = state.node().reader.load();
+        let edges = Edges::of(&cluster_view, request);
         let answers = edges.ask(&state, request).await;
         let visible = answers.records.iter().filter(|record| can_see_record(&caller, record));
         if let Some(record) = &mut RequestRecord::outermost(visible.cloned().collect()) {
-            remove_hidden_machines(record, |machine| is_hidden(&caller, &snapshot, machine));
+            remove_hidden_machines(record, |machine| is_hidden(&caller, &cluster_view, machine));
             let lines = lines(record, &clock::rfc3339(record.begun_ms));
             return Ok(ok(&Explained { record, lines }));
         }
@@ -79,8 +79,8 @@ pub(super) fn can_see_record(caller: &Caller, record: &RequestRecord) -> bool {
 }
 
 /// Whether a Machine belongs to an app that the caller does not see.
-fn is_hidden(caller: &Caller, snapshot: &Snapshot, machine: MachineId) -> bool {
-    let app = snapshot.machine(machine).and_then(|machine| snapshot.apps.get(&machine.record.app));
+fn is_hidden(caller: &Caller, cluster_view: &ClusterView, machine: MachineId) -> bool {
+    let app = cluster_view.machine(machine).and_then(|machine| cluster_view.apps.get(&machine.record.app));
     app.is_some_and(|app| !caller.can_access_org(app.app.org))
 }
 
@@ -114,9 +114,9 @@ struct Answers {
 
 impl Edges {
     /// Selects the nodes to ask. A request id contains the region of its edge; a trace id may belong to any region.
-    fn of(snapshot: &Snapshot, request: RequestRef) -> Self {
+    fn of(cluster_view: &ClusterView, request: RequestRef) -> Self {
         let mut edges = Self::default();
-        for (number, node) in &snapshot.nodes {
+        for (number, node) in &cluster_view.nodes {
             let record = &node.record;
             if matches!(request, RequestRef::Request(id) if id.region != record.region) {
                 continue;
@@ -260,8 +260,8 @@ mod tests {
     const REQUEST: &str = "01JNRQ9VVKJ7HZFMJWJB3M3RYN-lhr";
     const TRACE: &str = "0af7651916cd43dd8448eb211c80319c";
 
-    fn snapshot(nodes: &[(u32, &str, bool)]) -> Snapshot {
-        test_nodes::snapshot(nodes.iter().map(|&(number, region, alive)| {
+    fn cluster_view(nodes: &[(u32, &str, bool)]) -> ClusterView {
+        test_nodes::cluster_view(nodes.iter().map(|&(number, region, alive)| {
             let mut node = test_nodes::node(number, region);
             node.alive = alive;
             node
@@ -270,9 +270,9 @@ mod tests {
 
     #[test]
     fn request_id_selects_nodes_of_its_region_and_trace_id_all_nodes() {
-        let snapshot = snapshot(&[(1, "iad", true), (2, "lhr", true), (3, "lhr", false)]);
+        let cluster_view = cluster_view(&[(1, "iad", true), (2, "lhr", true), (3, "lhr", false)]);
         let selected = |request: &str| {
-            let edges = Edges::of(&snapshot, request.parse().unwrap());
+            let edges = Edges::of(&cluster_view, request.parse().unwrap());
             let alive: Vec<u32> = edges.alive.iter().map(|(number, _)| number.0).collect();
             (alive, edges.dead.len())
         };
@@ -289,7 +289,8 @@ mod tests {
                 unanswered: unanswered.iter().map(|text| (*text).to_owned()).collect(),
             };
             let request: RequestRef = request.parse().unwrap();
-            let error = Edges::of(&snapshot(nodes), request).not_found_error(request, &answers, (4096, 1024));
+            let error =
+                Edges::of(&cluster_view(nodes), request).not_found_error(request, &answers, (4096, 1024));
             (error.status.as_u16(), error.message)
         };
         let (status, text) = error(&[(1, "iad", true)], REQUEST, &[], &[]);

@@ -53,8 +53,9 @@ pub(super) async fn logs(
     lines.retain(|line| machine.is_none() || line.instance == machine);
     if !forwarded {
         let target = forward::target(&uri);
-        let snapshot = node.reader.load();
-        let others = snapshot.nodes.iter().filter(|(number, other)| other.alive && **number != node.number);
+        let cluster_view = node.reader.load();
+        let others =
+            cluster_view.nodes.iter().filter(|(number, other)| other.alive && **number != node.number);
         let others = others.map(|(number, _)| *number);
         let remote: BTreeMap<_, Vec<LogLineJson>> = forward::ask_all(&state, others, &headers, &target).await;
         lines.extend(remote.into_values().flatten());

@@ -14,7 +14,7 @@ use skein_cluster::metrics::Families;
 use skein_descriptors as descriptors;
 use skein_model::build::Build;
 use skein_node::{ApiTask, NodeHandle, policies};
-use skein_storage::registry::Outdated;
+use skein_storage::cluster_store::Outdated;
 
 use crate::ApiState;
 
@@ -60,7 +60,7 @@ async fn collect(node: &NodeHandle) -> Families {
         usage,
         node.dns.metrics(),
         node.packet_router.metrics(),
-        policies::metrics(node.packet_router.denied(), &node.registry.state()),
+        policies::metrics(node.packet_router.denied(), &node.cluster_store.state()),
         node.links.metrics(),
         node.events.metrics(),
         node.receiver.as_ref().map(|receiver| receiver.metrics()).unwrap_or_default(),
@@ -77,7 +77,7 @@ fn add_disk(families: &mut Families, node: &NodeHandle) {
     families.gauges("skein_disk_free_bytes", "Free space on that disk.", bytes(|disk| disk.free));
     let help = "Free space that only the node's own files and volumes may take.";
     families.gauges("skein_disk_reserve_bytes", help, bytes(Disk::reserve));
-    let facts = node.registry.state();
+    let facts = node.cluster_store.state();
     let mut sizes = Vec::new();
     let mut shares = Vec::new();
     for (id, used) in node.machines.volume_sizes() {
@@ -133,7 +133,7 @@ fn add_edges(families: &mut Families, node: &NodeHandle) {
 }
 
 fn add_versions(families: &mut Families, node: &NodeHandle) {
-    let cluster_level = node.registry.state().level();
+    let cluster_level = node.cluster_store.state().level();
     let build = Build::from_record(&node.record.borrow().build, cluster_level);
     let labels = vec![
         ("version", build.version.unwrap_or_default()),
@@ -155,8 +155,8 @@ fn add_cluster_state(families: &mut Families, node: &NodeHandle) {
     let help = "Bytes of gossip that this node has sent.";
     families.counters("skein_gossip_sent_bytes", help, [(vec![], gossip.sent_bytes)]);
     let help = "Time until the disk had stored a write of the cluster store.";
-    families.histograms("skein_registry_sync_seconds", help, [(vec![], node.registry.disk_syncs())]);
-    let outdated = node.registry.outdated().filter(|outdated| *outdated != Outdated::Starting);
+    families.histograms("skein_registry_sync_seconds", help, [(vec![], node.cluster_store.disk_syncs())]);
+    let outdated = node.cluster_store.outdated().filter(|outdated| *outdated != Outdated::Starting);
     let help = "1 while this node can't trust its cluster store: it is behind, cut off, restored or differs from the leader's.";
     families.gauges("skein_registry_outdated", help, [(vec![], f64::from(outdated.is_some()))]);
     let help =
@@ -164,9 +164,9 @@ fn add_cluster_state(families: &mut Families, node: &NodeHandle) {
     let has_diverged = matches!(outdated, Some(Outdated::Diverged(_)));
     families.gauges("skein_registry_diverged", help, [(vec![], f64::from(has_diverged))]);
     let help = "Time since this node was last known to have all changes of the cluster store.";
-    let age = node.registry.current_ago().map(|ago| (vec![], ago.as_secs_f64()));
+    let age = node.cluster_store.current_ago().map(|ago| (vec![], ago.as_secs_f64()));
     families.gauges("skein_registry_age_seconds", help, age);
-    let plan = node.registry.state().backup_plan().cloned();
+    let plan = node.cluster_store.state().backup_plan().cloned();
     let help = "1 while the last backup of the cluster has failed or has gaps, or the next one is overdue.";
     let has_trouble = plan.is_some_and(|plan| skein_backups::trouble(&plan, clock::unix_ms()).is_some());
     families.gauges("skein_backup_failing", help, [(vec![], f64::from(has_trouble))]);
@@ -178,7 +178,7 @@ fn add_cluster_state(families: &mut Families, node: &NodeHandle) {
 }
 
 fn add_links(families: &mut Families, node: &NodeHandle) {
-    let facts = node.registry.state();
+    let facts = node.cluster_store.state();
     let with_labels =
         |peer: PeerReport| Some((vec![("peer", facts.node(peer.node)?.name.to_string())], peer));
     let peers: Vec<_> = node.peers.report().into_iter().filter_map(with_labels).collect();

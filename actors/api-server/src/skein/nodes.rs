@@ -102,14 +102,14 @@ pub(super) async fn remove(
     let this_node = state.node();
     let number = number_of(&state, &name)?;
     if forwarded && number == this_node.number {
-        this_node.registry.hand_over().await?;
+        this_node.cluster_store.hand_over().await?;
         return Ok(ok_true());
     }
     if facts.nodes().count() == 1 {
         return Err(ApiError::conflict(format!("{name} is the cluster's only node and can't be removed")));
     }
-    let snapshot = this_node.reader.load();
-    let alive = snapshot.nodes.get(&number).filter(|node| node.alive);
+    let cluster_view = this_node.reader.load();
+    let alive = cluster_view.nodes.get(&number).filter(|node| node.alive);
     if alive.is_some_and(|node| !node.record.draining) {
         return Err(ApiError::conflict(format!(
             "{name} is alive: drain it first with `skein node drain {name}`; if its server was just lost, try again in \
@@ -122,12 +122,12 @@ pub(super) async fn remove(
              stop {name} first"
         )));
     }
-    let registry = this_node.registry.status();
+    let cluster_store = this_node.cluster_store.status();
     if alive.is_some()
-        && registry.leader == Some(number)
+        && cluster_store.leader == Some(number)
         && let Err(error) = hand_over_leadership(&state, &name, &parts).await
     {
-        if registry.voters.len() == 1 {
+        if cluster_store.voters.len() == 1 {
             // Without its only voter, the cluster store could not elect another leader.
             return Err(error);
         }
@@ -159,7 +159,7 @@ pub(super) async fn remove(
 /// Moves the leadership of the cluster store from the node `name` to another node.
 async fn hand_over_leadership(state: &ApiState, name: &str, parts: &Parts) -> Result<(), ApiError> {
     let Some(answer) = ask_node(state, name, parts).await? else {
-        return Ok(state.node().registry.hand_over().await?);
+        return Ok(state.node().cluster_store.hand_over().await?);
     };
     match forward::parse_json::<IgnoredAny>(&answer) {
         Ok(_) => Ok(()),

@@ -8,8 +8,8 @@ use axum::response::Response;
 use data_encoding::BASE64;
 use skein_api_types::private::{CreatePeer, GatewayJson, NetworkJson, PeerJson};
 use skein_clock as clock;
+use skein_model::cluster_view::ClusterView;
 use skein_model::facts::{Command, Facts, NewPeer, Outcome, Peer};
-use skein_model::snapshot::Snapshot;
 use skein_model::{NetworkName, NodeNumber, PeerName, sixpn};
 
 use crate::ApiState;
@@ -46,9 +46,9 @@ fn gateway_address(facts: &Facts, node: NodeNumber, between_nodes: SocketAddr) -
     facts.entrance(node).and_then(|entrance| entrance.wireguard).unwrap_or(between_nodes)
 }
 
-fn peer_json(facts: &Facts, snapshot: &Snapshot, peer: &Peer) -> Option<PeerJson> {
+fn peer_json(facts: &Facts, cluster_view: &ClusterView, peer: &Peer) -> Option<PeerJson> {
     let gateway = facts.node(peer.node)?;
-    let end = snapshot.nodes.get(&peer.node).and_then(|node| node.record.wireguard);
+    let end = cluster_view.nodes.get(&peer.node).and_then(|node| node.record.wireguard);
     Some(PeerJson {
         name: peer.name.clone(),
         network: facts.network(peer.network)?.name.clone(),
@@ -65,8 +65,8 @@ fn peer_json(facts: &Facts, snapshot: &Snapshot, peer: &Peer) -> Option<PeerJson
 /// Lists the live nodes that WireGuard peers can connect to. Each of them accepts all peers.
 pub(super) async fn gateways(State(state): State<ApiState>) -> Result<Response, ApiError> {
     let facts = state.facts();
-    let snapshot = state.node().reader.load();
-    let gateways = snapshot.nodes.iter().filter(|(_, node)| node.alive).filter_map(|(number, node)| {
+    let cluster_view = state.node().reader.load();
+    let gateways = cluster_view.nodes.iter().filter(|(_, node)| node.alive).filter_map(|(number, node)| {
         let end = node.record.wireguard?;
         let endpoint = gateway_address(&facts, *number, end.at);
         let facts = facts.node(*number)?;
@@ -85,10 +85,10 @@ pub(super) async fn peers(
     Path(org): Path<String>,
 ) -> Result<Response, ApiError> {
     let facts = state.facts();
-    let snapshot = state.node().reader.load();
+    let cluster_view = state.node().reader.load();
     let org = caller.org(&facts, Some(&org))?.id;
     let peers = facts.peers().filter(|peer| peer.org == org);
-    Ok(ok(&peers.filter_map(|peer| peer_json(&facts, &snapshot, peer)).collect::<Vec<_>>()))
+    Ok(ok(&peers.filter_map(|peer| peer_json(&facts, &cluster_view, peer)).collect::<Vec<_>>()))
 }
 
 pub(super) async fn create_peer(
@@ -104,12 +104,12 @@ pub(super) async fn create_peer(
         ApiError::bad_request("public_key must be 32 bytes in base64, as `wg pubkey` writes them")
     })?;
     let node = {
-        let snapshot = state.node().reader.load();
-        let mut ends = snapshot.nodes.values().filter_map(|node| node.record.wireguard);
+        let cluster_view = state.node().reader.load();
+        let mut ends = cluster_view.nodes.values().filter_map(|node| node.record.wireguard);
         if ends.any(|end| end.key == key) {
             return Err(ApiError::conflict("a node has that key; each peer needs its own"));
         }
-        choose_node(&snapshot, &state.node().regions, region.as_deref(), &[state.node().region])?
+        choose_node(&cluster_view, &state.node().regions, region.as_deref(), &[state.node().region])?
     };
     let network = network.unwrap_or_else(NetworkName::default_network);
     let peer = NewPeer { org, network, name, node, key };

@@ -72,8 +72,8 @@ pub(super) async fn settings(State(state): State<ApiState>) -> Result<Response, 
     let node = state.node();
     let unreadable =
         |error: std::io::Error| ApiError::internal(format!("{} can't read `acme.root`: {error}", node.name));
-    let snapshot = node.reader.load();
-    let live = snapshot.nodes.values().filter(|view| view.alive).map(|view| &view.record);
+    let cluster_view = node.reader.load();
+    let live = cluster_view.nodes.values().filter(|view| view.alive).map(|view| &view.record);
     Ok(ok(&ServerSettingsJson {
         settings: node.config.shared_settings().map_err(|error| ApiError::internal(error.to_string()))?,
         acme_root: node

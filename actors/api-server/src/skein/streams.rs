@@ -21,7 +21,7 @@ use crate::admission::Grant;
 use crate::auth::Caller;
 use crate::body::Params;
 use crate::error::ApiError;
-use crate::silence::machine_not_in_snapshot;
+use crate::silence::machine_not_in_cluster_view;
 
 /// The client's connection, which becomes available once the response has been sent.
 fn upgrade(request: &mut Request) -> Result<OnUpgrade, ApiError> {
@@ -127,8 +127,8 @@ pub(super) async fn terminal(
     let not_found = || ApiError::not_found("machine");
     let id: MachineId = machine.parse().map_err(|_| not_found())?;
     let facts = state.facts();
-    let snapshot = state.node().reader.load();
-    let view = snapshot.machine(id).ok_or_else(|| machine_not_in_snapshot(&state))?;
+    let cluster_view = state.node().reader.load();
+    let view = cluster_view.machine(id).ok_or_else(|| machine_not_in_cluster_view(&state))?;
     let app = facts.app(view.record.app).ok_or_else(not_found)?;
     caller.accessible_app(&facts, app.name.as_str()).map_err(|_| not_found())?;
     let connection = upgrade(&mut request)?;

@@ -5,8 +5,8 @@ use std::net::SocketAddr;
 use axum::extract::State;
 use axum::response::Response;
 use skein_api_types::{AppUrlsJson, UrlsJson};
+use skein_model::cluster_view::AppView;
 use skein_model::facts::{AddressKind, Facts};
-use skein_model::snapshot::AppView;
 
 use super::endpoints::{addresses_at, owner, redirects_to_https};
 use crate::ApiState;

@@ -18,7 +18,7 @@ use skein_model::facts::{IMAGES_LEVEL, Node, RELEASES_LEVEL};
 use skein_model::suspicion::Proximity;
 use skein_model::{MachineId, NodeNumber};
 use skein_node::host_id;
-use skein_storage::registry::Outdated;
+use skein_storage::cluster_store::Outdated;
 
 use crate::ApiState;
 use crate::auth::Caller;
@@ -30,7 +30,7 @@ const BARRIER_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(super) async fn status(State(state): State<ApiState>, caller: Caller) -> Response {
     let node = state.node();
-    let registry = state.node().registry.status();
+    let cluster_store = state.node().cluster_store.status();
     let facts = state.facts();
     let settings =
         facts.settings().map(|settings| (settings.cluster.to_string(), settings.base_domain.clone()));
@@ -54,9 +54,9 @@ pub(super) async fn status(State(state): State<ApiState>, caller: Caller) -> Res
         isolation: node.isolation.to_string(),
         version: env!("CARGO_PKG_VERSION").to_owned(),
         snapshot: node.reader.load().version,
-        applied: registry.applied,
-        leader: registry.leader,
-        voters: registry.voters,
+        applied: cluster_store.applied,
+        leader: cluster_store.leader,
+        voters: cluster_store.voters,
         operator: caller.is_operator(),
         expiring: expiring.collect(),
         image_architecture: (facts.level() >= IMAGES_LEVEL).then(|| own_architecture().to_owned()),
@@ -74,12 +74,12 @@ pub(super) async fn status(State(state): State<ApiState>, caller: Caller) -> Res
 pub(super) async fn ready(State(state): State<ApiState>) -> Result<Response, ApiError> {
     let node = state.node();
     let outdated = node
-        .registry
+        .cluster_store
         .outdated()
         .filter(|outdated| matches!(outdated, Outdated::Restored | Outdated::Diverged(_)));
-    let lacks_registry = state.facts().node(node.number).is_none();
-    if let Some(outdated) = outdated.or(lacks_registry.then_some(Outdated::NeverReceived)) {
-        return Err(ApiError::unavailable(node.registry.explain(&outdated)));
+    let lacks_cluster_store = state.facts().node(node.number).is_none();
+    if let Some(outdated) = outdated.or(lacks_cluster_store.then_some(Outdated::NeverReceived)) {
+        return Err(ApiError::unavailable(node.cluster_store.explain(&outdated)));
     }
     Err(ApiError::unavailable(match node.unready() {
         None => return Ok(ok_true()),
@@ -103,12 +103,12 @@ pub(super) async fn authority(State(state): State<ApiState>) -> Result<Response,
 /// Lists all nodes of the cluster, by number. A lost node that gossip no longer knows is listed as dead.
 pub(super) async fn nodes(State(state): State<ApiState>) -> Response {
     let facts = state.facts();
-    let snapshot = state.node().reader.load();
-    let registry = state.node().registry.status();
+    let cluster_view = state.node().reader.load();
+    let cluster_store = state.node().cluster_store.status();
     let role = |number: NodeNumber| {
-        if registry.leader == Some(number) {
+        if cluster_store.leader == Some(number) {
             "leader"
-        } else if registry.voters.contains(&number) {
+        } else if cluster_store.voters.contains(&number) {
             "voter"
         } else {
             "learner"
@@ -119,7 +119,7 @@ pub(super) async fn nodes(State(state): State<ApiState>) -> Response {
     let edges = state.node().edges.current();
     let nodes = facts.nodes().map(|node| {
         let number = node.number;
-        let view = snapshot.nodes.get(&node.number);
+        let view = cluster_view.nodes.get(&node.number);
         NodeJson {
             number,
             name: node.name.clone(),
@@ -156,8 +156,8 @@ pub(super) async fn machines(
         ApiError::bad_request(format!("{error}"))
     })?;
     let facts = state.facts();
-    let snapshot = state.node().reader.load();
-    let machines = snapshot.nodes.values().flat_map(|node| node.machines.values());
+    let cluster_view = state.node().reader.load();
+    let machines = cluster_view.nodes.values().flat_map(|node| node.machines.values());
     let machines = machines.filter(|machine| !facts.is_destroyed(machine.record.id));
     let unix_ms = clock::unix_ms();
     let monotonic_ms = clock::monotonic_ms();

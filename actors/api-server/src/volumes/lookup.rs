@@ -5,16 +5,16 @@ use std::sync::Arc;
 use skein_api_types::machines::UNREACHABLE;
 use skein_api_types::volumes::VolumeJson;
 use skein_clock as clock;
+use skein_model::cluster_view::ClusterView;
 use skein_model::facts::{Facts, Volume};
 use skein_model::machine::{MachineConfig, MachineState};
-use skein_model::snapshot::Snapshot;
 use skein_model::{AppId, MachineId, VolumeId};
 
 use crate::auth::Caller;
 use crate::error::ApiError;
 
 /// The `fstype` of all volumes.
-pub(super) const FOLDER: &str = "folder";
+pub(super) const DIRECTORY: &str = "folder";
 
 pub(super) fn find(facts: &Facts, caller: Caller, app: &str, volume: &str) -> Result<Arc<Volume>, ApiError> {
     let app = caller.accessible_app(facts, app)?.id;
@@ -23,8 +23,12 @@ pub(super) fn find(facts: &Facts, caller: Caller, app: &str, volume: &str) -> Re
 }
 
 /// The Machine that mounts a volume, as far as gossip has told. Only the node of the volume knows for certain.
-pub(super) fn attached_machine(snapshot: &Snapshot, app: AppId, volume: &VolumeId) -> Option<MachineId> {
-    let machines = snapshot.apps.get(&app)?.machines.values();
+pub(super) fn attached_machine(
+    cluster_view: &ClusterView,
+    app: AppId,
+    volume: &VolumeId,
+) -> Option<MachineId> {
+    let machines = cluster_view.apps.get(&app)?.machines.values();
     let uses = |config: &MachineConfig| config.mounts.iter().any(|mount| mount.volume == volume.as_str());
     let mut using = machines.filter(|machine| {
         machine.record.state != MachineState::Destroyed
@@ -37,10 +41,10 @@ pub(super) fn state_name(volume: &Volume) -> &'static str {
     if volume.is_destroyed { "destroyed" } else { "created" }
 }
 
-pub(super) fn volume_json(facts: &Facts, snapshot: &Snapshot, volume: &Volume) -> VolumeJson {
+pub(super) fn volume_json(facts: &Facts, cluster_view: &ClusterView, volume: &Volume) -> VolumeJson {
     let node = facts.node(volume.node);
-    let is_alive = snapshot.nodes.get(&volume.node).is_some_and(|node| node.alive);
-    let machine = attached_machine(snapshot, volume.app, &volume.id);
+    let is_alive = cluster_view.nodes.get(&volume.node).is_some_and(|node| node.alive);
+    let machine = attached_machine(cluster_view, volume.app, &volume.id);
     VolumeJson {
         id: volume.id.clone(),
         name: volume.name.clone(),
@@ -49,7 +53,7 @@ pub(super) fn volume_json(facts: &Facts, snapshot: &Snapshot, volume: &Volume) -
         size_gb: volume.size_gb,
         zone: node.map(|node| node.name.clone()),
         encrypted: false,
-        fstype: FOLDER.to_owned(),
+        fstype: DIRECTORY.to_owned(),
         attached_machine_id: machine,
         attached_alloc_id: machine,
         auto_backup_enabled: volume.auto_backup,

@@ -20,7 +20,7 @@ pub(crate) fn node_of_volumes(
     machine: Option<MachineId>,
 ) -> Result<Option<NodeNumber>, ApiError> {
     let facts = state.facts();
-    let snapshot = state.node().reader.load();
+    let cluster_view = state.node().reader.load();
     let mut node = None;
     for mount in &config.mounts {
         let invalid_mount =
@@ -34,7 +34,7 @@ pub(crate) fn node_of_volumes(
             )));
         };
         if let Some(other) =
-            attached_machine(&snapshot, app.id, &volume.id).filter(|other| Some(*other) != machine)
+            attached_machine(&cluster_view, app.id, &volume.id).filter(|other| Some(*other) != machine)
         {
             return Err(invalid_mount(format!(
                 "volume {} ({}) belongs to machine {other}: each machine needs a volume of its own; \

@@ -106,7 +106,7 @@ pub(super) async fn list(
     params: Params,
 ) -> Result<Response, ApiError> {
     let facts = state.facts();
-    let snapshot = state.node().reader.load();
+    let cluster_view = state.node().reader.load();
     let org = caller.org(&facts, Some(org.as_str()))?.id;
     let filter = Filter::parse(&params)?;
     let limit = parse_limit(&params)?;
@@ -115,7 +115,7 @@ pub(super) async fn list(
     let last = volumes.last().map(|volume| volume.id.as_str()).unwrap_or_default();
     let next_cursor = if has_more { last } else { "" };
     let listed: Vec<VolumeJson> =
-        volumes.iter().map(|volume| volume_json(&facts, &snapshot, volume)).collect();
+        volumes.iter().map(|volume| volume_json(&facts, &cluster_view, volume)).collect();
     Ok(ok(&serde_json::json!({ "volumes": listed, "last_volume_id": last, "next_cursor": next_cursor })))
 }
 

@@ -107,14 +107,14 @@ impl Repository {
             Ok::<_, BackupError>(tree.nodes.into_iter())
         };
         let snapshot: SnapshotFile = self.backend.explain(self.inner.get_file(&snapshot.into()))?;
-        let mut open_folders = vec![nodes(snapshot.tree)?];
-        while let Some(folder) = open_folders.last_mut() {
-            let Some(node) = folder.next() else {
-                open_folders.pop();
+        let mut open_directories = vec![nodes(snapshot.tree)?];
+        while let Some(directory) = open_directories.last_mut() {
+            let Some(node) = directory.next() else {
+                open_directories.pop();
                 continue;
             };
-            visit(item_of(&node, open_folders.len() - 1), node.content.as_deref().unwrap_or_default())?;
-            open_folders.extend(node.subtree.map(nodes).transpose()?);
+            visit(item_of(&node, open_directories.len() - 1), node.content.as_deref().unwrap_or_default())?;
+            open_directories.extend(node.subtree.map(nodes).transpose()?);
         }
         Ok(())
     }

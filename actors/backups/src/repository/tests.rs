@@ -34,7 +34,7 @@ impl Fixture {
         let runtime = Runtime::new().unwrap();
         let volume = dir.path().join(VOLUME);
         fs::create_dir(&volume).unwrap();
-        let files = Files::Folder(Folder { location: dir.path().display().to_string(), keeper: None });
+        let files = Files::Directory(Directory { location: dir.path().display().to_string(), keeper: None });
         let backend = Backend::new(files, "store".into(), runtime.handle().clone(), CancellationToken::new());
         let (seal, password) = BackupKey::generate().public().new_password();
         let key = Credentials::Masterkey(Repository::create(backend.renewed(), seal, &password).unwrap());
@@ -81,9 +81,9 @@ impl Fixture {
 
     /// With their sizes, the largest last.
     fn packs(&self) -> BTreeSet<(u64, PathBuf)> {
-        let folder = self.dir.path().join("store/data");
-        let files = items(&folder).into_iter().filter(|(_, (item, _))| item.kind().is_file());
-        files.map(|(path, (item, _))| (item.stamp.size, folder.join(path))).collect()
+        let directory = self.dir.path().join("store/data");
+        let files = items(&directory).into_iter().filter(|(_, (item, _))| item.kind().is_file());
+        files.map(|(path, (item, _))| (item.stamp.size, directory.join(path))).collect()
     }
 
     fn stored_bytes(&self) -> u64 {
@@ -92,10 +92,10 @@ impl Fixture {
 }
 
 /// With the hashes of their contents.
-fn items(folder: &Path) -> BTreeMap<PathBuf, (Item, [u8; 32])> {
+fn items(directory: &Path) -> BTreeMap<PathBuf, (Item, [u8; 32])> {
     let mut paths = Paths::default();
     let mut all = BTreeMap::new();
-    let scanned = Scanner::new(folder).unwrap().scan(|item, handle| {
+    let scanned = Scanner::new(directory).unwrap().scan(|item, handle| {
         let mut content = Vec::new();
         if item.kind().is_file() {
             open_content(handle)?.read_to_end(&mut content)?;
@@ -108,13 +108,13 @@ fn items(folder: &Path) -> BTreeMap<PathBuf, (Item, [u8; 32])> {
 }
 
 /// All that a copy has to keep.
-fn state(folder: &Path) -> Vec<String> {
+fn state(directory: &Path) -> Vec<String> {
     let line = |(path, (mut item, hash)): (PathBuf, (Item, [u8; 32]))| {
         item.properties.accessed = 0;
         item.properties.attributes.sort();
         format!("{path:?} {:?} {} {:?} {}", item.target, item.links, item.properties, Id::new(hash))
     };
-    items(folder).into_iter().map(line).collect()
+    items(directory).into_iter().map(line).collect()
 }
 
 #[test]

@@ -37,7 +37,7 @@ impl Backups {
         let places =
             place(&former, &own.nodes().map(|node| &**node).collect::<Vec<_>>(), request.any_region)?;
 
-        self.config.registry.propose(begin).await?;
+        self.config.cluster_store.propose(begin).await?;
         let filling = async {
             for app in backup.facts.apps() {
                 let images: Vec<_> = backup.facts.images_of(app.id).collect();
@@ -48,7 +48,7 @@ impl Backups {
             self.restore_facts(&backup, &places).await?;
             let mut notes = self.add_volumes(&backup, &places).await?;
             notes.extend(self.add_machines(&backup, &machines, &places).await?);
-            self.config.registry.propose(Command::EndRestore).await?;
+            self.config.cluster_store.propose(Command::EndRestore).await?;
             Ok(notes)
         };
         let notes = filling.await.map_err(|error: BackupError| {
@@ -82,8 +82,8 @@ impl Backups {
             )));
         }
         // Machines can exist without a trace in the cluster store.
-        let snapshot = self.config.reader.load();
-        let mut machines = snapshot.nodes.values().flat_map(|node| node.machines.values());
+        let cluster_view = self.config.reader.load();
+        let mut machines = cluster_view.nodes.values().flat_map(|node| node.machines.values());
         let used = machines
             .find_map(|machine| own.app(machine.record.app).filter(|_| !machine.record.state.is_final()));
         let refusal = match used.filter(|_| own.restoring().is_none()) {
@@ -122,7 +122,7 @@ impl Backups {
                 .map_err(|error| BackupError::Invalid(format!("{:?}: {error}", fact.key())))?;
         }
         for facts in sealed::batches(facts, |fact| fact) {
-            self.config.registry.propose(Command::Restore { facts }).await?;
+            self.config.cluster_store.propose(Command::Restore { facts }).await?;
         }
         Ok(())
     }
@@ -141,7 +141,7 @@ impl Backups {
                 continue;
             }
             let Some(object) = object else {
-                self.config.registry.propose(Command::PutVolume { volume }).await?;
+                self.config.cluster_store.propose(Command::PutVolume { volume }).await?;
                 continue;
             };
             self.add_volume(&repositories, Some(backup), (&volume.id.clone(), object), volume).await?;

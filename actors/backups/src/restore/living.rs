@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use skein_api_types::backups::{AttachmentJson, RestoreBackup, RestoredJson, RestoredVolumeJson};
 use skein_clock as clock;
 use skein_entropy::Entropy;
+use skein_model::cluster_view::{ClusterView, MachineView};
 use skein_model::facts::{Command, DISKS_LEVEL, Facts, Volume};
-use skein_model::snapshot::{MachineView, Snapshot};
 use skein_model::{MachineId, NodeNumber, VolumeId};
 use skein_releases::Role;
 
@@ -35,10 +35,16 @@ fn stands_for(volume: &Volume, original: &Volume, now: &Facts, then: &Facts) -> 
     }
 }
 
-fn place(found: &Found, now: &Facts, snapshot: &Snapshot, any_region: bool) -> Result<Place, BackupError> {
+fn place(
+    found: &Found,
+    now: &Facts,
+    cluster_view: &ClusterView,
+    any_region: bool,
+) -> Result<Place, BackupError> {
     let (original, _) = &found.volumes[0];
     let then = found.backup.as_ref().map_or(now, |backup| &backup.facts);
-    let live = || snapshot.nodes.iter().filter(|(number, node)| node.alive && now.node(**number).is_some());
+    let live =
+        || cluster_view.nodes.iter().filter(|(number, node)| node.alive && now.node(**number).is_some());
     let substitute = |machine: &MachineView| {
         let mounts = machine.last_config()?.mounts.iter();
         let mut volumes = mounts.filter_map(|mount| now.volume(&mount.volume.parse().ok()?));
@@ -146,7 +152,7 @@ impl Backups {
         }
         for id in copies.into_keys() {
             if self.facts().lost_volume(&id).is_some() {
-                self.config.registry.propose(Command::ForgetLostVolume { id }).await?;
+                self.config.cluster_store.propose(Command::ForgetLostVolume { id }).await?;
             }
         }
         Ok(())

@@ -5,11 +5,11 @@ use std::net::Ipv6Addr;
 use std::str;
 use std::time::Duration;
 
+use skein_model::cluster_view::{AppView, ClusterView, MachineView};
 use skein_model::facts::Peer;
 use skein_model::id::NetworkId;
 use skein_model::machine::MachineState;
 use skein_model::sixpn;
-use skein_model::snapshot::{AppView, MachineView, Snapshot};
 use skein_model::suspicion::Proximity;
 
 use super::name::AppQuery;
@@ -31,7 +31,7 @@ const ZONES: [&[&[u8]]; 3] = [
 pub struct QueryContext<'a> {
     /// The client's private network.
     pub network: NetworkId,
-    pub snapshot: &'a Snapshot,
+    pub cluster_view: &'a ClusterView,
     /// The round trips to the nodes.
     pub proximity: &'a dyn Proximity,
 }
@@ -47,7 +47,7 @@ pub fn answer_private(question: &Question<'_>, context: &QueryContext<'_>) -> An
     let zone = Zone {
         label_count: zone.len(),
         primary: "internal".to_owned(),
-        serial: context.snapshot.version as u32,
+        serial: context.cluster_view.version as u32,
         ttl: PRIVATE_TTL,
     };
     let records = match rest {
@@ -90,7 +90,7 @@ impl QueryContext<'_> {
     /// The records of a name below an app's name. `None` when the name does not exist, or when the app is in
     /// another network.
     fn of_app(&self, app: &[u8], below: &[&[u8]], rotation: u16) -> Option<NameRecords> {
-        let app = self.snapshot.app_by_name(str::from_utf8(app).ok()?)?;
+        let app = self.cluster_view.app_by_name(str::from_utf8(app).ok()?)?;
         if app.app.network != self.network {
             return None;
         }
@@ -131,10 +131,10 @@ impl QueryContext<'_> {
 
     /// The Flycast addresses of an app in this network. The app itself can be in another network.
     fn flycast(&self, app: &[u8]) -> Option<NameRecords> {
-        let registry = &self.snapshot.registry;
-        let app = registry.app_by_name(str::from_utf8(app).ok()?)?.id;
+        let cluster_store = &self.cluster_view.cluster_store;
+        let app = cluster_store.app_by_name(str::from_utf8(app).ok()?)?.id;
         let addresses =
-            registry.flycast_of(app).into_iter().filter(|address| address.network == self.network);
+            cluster_store.flycast_of(app).into_iter().filter(|address| address.network == self.network);
         let addresses: Vec<_> = addresses.map(|address| address.ip()).collect();
         (!addresses.is_empty()).then_some(NameRecords::Addresses(addresses))
     }
@@ -174,7 +174,7 @@ impl QueryContext<'_> {
     }
 
     fn peers_in_network(&self) -> impl Iterator<Item = &Peer> {
-        let peers = self.snapshot.registry.peers().map(|peer| &**peer);
+        let peers = self.cluster_view.cluster_store.peers().map(|peer| &**peer);
         peers.filter(|peer| peer.network == self.network && peer.is_named())
     }
 
@@ -191,7 +191,7 @@ impl QueryContext<'_> {
     }
 
     fn apps_in_network(&self) -> impl Iterator<Item = &AppView> {
-        self.snapshot.apps.values().map(|app| &**app).filter(|app| app.app.network == self.network)
+        self.cluster_view.apps.values().map(|app| &**app).filter(|app| app.app.network == self.network)
     }
 
     /// The Machines of an app that appear in lists: running ones, or with `all` every deployed Machine on a
@@ -210,7 +210,7 @@ impl QueryContext<'_> {
     }
 
     fn is_node_alive(&self, machine: &MachineView) -> bool {
-        self.snapshot.nodes.get(&machine.node).is_some_and(|node| node.alive)
+        self.cluster_view.nodes.get(&machine.node).is_some_and(|node| node.alive)
     }
 }
 

@@ -6,10 +6,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use proptest::prelude::*;
+use skein_model::cluster_view::{Changes, ClusterView, fold};
 use skein_model::facts::{Address, AddressKind, Challenge, ChallengeKind, Command, Facts};
 use skein_model::machine::{MachineConfig, MachineState};
 use skein_model::record::MachineRecord;
-use skein_model::snapshot::{Changes, Snapshot, fold};
 use skein_model::suspicion::Proximity;
 use skein_model::{AppId, ConfigHash, MachineId, NetworkId, NodeNumber, OrgId};
 use skein_testing as testing;
@@ -31,7 +31,7 @@ impl Proximity for TestProximity {
 
 const DEFAULT: NetworkId = NetworkId(1);
 
-fn registry() -> Facts {
+fn cluster_store() -> Facts {
     let app = |id: u128, name: &str, org, network: &str| Command::CreateApp {
         id: AppId(Ulid(id)),
         name: name.parse().unwrap(),
@@ -54,7 +54,7 @@ fn machine(id: u64, app: u128, number: u32) -> MachineRecord {
 
 /// `shop` has Machines in iad (1, and a stopped worker 2), in lhr (3) and on a dead node in nrt (4). Machine 5
 /// belongs to `tenant`, and Machine 6 to `foreign`.
-fn snapshot() -> Snapshot {
+fn cluster_view() -> ClusterView {
     let mut stopped = machine(2, 1, 2);
     stopped.state = MachineState::Stopped;
     stopped.group = "worker".parse().unwrap();
@@ -71,16 +71,16 @@ fn snapshot() -> Snapshot {
     let metadata: BTreeMap<_, _> = metadata.map(|(key, value)| (key.to_owned(), value.to_owned())).into();
     let config = Arc::new(MachineConfig { metadata, ..MachineConfig::default() });
     let changes = Changes {
-        registry: Some((1, Arc::new(registry()))),
+        cluster_store: Some((1, Arc::new(cluster_store()))),
         nodes,
         configs: vec![(ConfigHash([3; 16]), config)],
         ..Changes::default()
     };
-    fold(&Snapshot::default(), changes)
+    fold(&ClusterView::default(), changes)
 }
 
-fn ask(snapshot: &Snapshot, network: NetworkId, name: &str, kind: Kind) -> Answer {
-    let context = QueryContext { network, snapshot, proximity: &TestProximity };
+fn ask(cluster_view: &ClusterView, network: NetworkId, name: &str, kind: Kind) -> Answer {
+    let context = QueryContext { network, cluster_view, proximity: &TestProximity };
     answer_private(&Question { name: &labels(name), kind, rotation: 0 }, &context)
 }
 
@@ -109,7 +109,7 @@ const THREE: &str = "fdaa:0:1:0:2:0:7:2";
 
 #[test]
 fn names_resolve_to_started_machines_on_live_nodes() {
-    let snapshot = snapshot();
+    let cluster_view = cluster_view();
     let both = format!("{ONE} {THREE}");
     for (name, expected) in [
         ("shop.internal", &*both),
@@ -142,13 +142,13 @@ fn names_resolve_to_started_machines_on_live_nodes() {
         ("a.b.c.shop.internal", "NXDOMAIN"),
         ("internal", "NODATA"),
     ] {
-        assert_eq!(answer_text(ask(&snapshot, DEFAULT, name, Kind::Aaaa)), expected, "{name}");
+        assert_eq!(answer_text(ask(&cluster_view, DEFAULT, name, Kind::Aaaa)), expected, "{name}");
     }
 }
 
 #[test]
 fn txt_lists_have_started_machines_or_with_all_every_deployed_one() {
-    let snapshot = snapshot();
+    let cluster_view = cluster_view();
     let id1 = "00000000000001 iad";
     let id2 = "00000000000002 iad";
     let id3 = "00000000000003 lhr";
@@ -168,19 +168,19 @@ fn txt_lists_have_started_machines_or_with_all_every_deployed_one() {
         ("shop.internal", "NODATA".into()),
         ("vms.unknown.internal", "NXDOMAIN".into()),
     ] {
-        assert_eq!(answer_text(ask(&snapshot, DEFAULT, name, Kind::Txt)), expected, "{name}");
+        assert_eq!(answer_text(ask(&cluster_view, DEFAULT, name, Kind::Txt)), expected, "{name}");
     }
 }
 
 #[test]
 fn names_of_other_networks_are_nxdomain_and_missing_types_nodata() {
-    let snapshot = snapshot();
-    let tenants = snapshot.registry.app_by_name("tenant").unwrap().network;
-    let foreign = snapshot.registry.app_by_name("foreign").unwrap().network;
+    let cluster_view = cluster_view();
+    let tenants = cluster_view.cluster_store.app_by_name("tenant").unwrap().network;
+    let foreign = cluster_view.cluster_store.app_by_name("foreign").unwrap().network;
     for (network, name) in [(DEFAULT, "shop"), (tenants, "tenant"), (foreign, "foreign")] {
         for (client, is_visible) in [DEFAULT, tenants, foreign].map(|client| (client, client == network)) {
             for form in ["", "vms.", "iad.", "top1.nearest.of.", "app.process."] {
-                let answer = ask(&snapshot, client, &format!("{form}{name}.internal"), Kind::Any);
+                let answer = ask(&cluster_view, client, &format!("{form}{name}.internal"), Kind::Any);
                 assert_eq!(
                     matches!(answer, Answer::Records { .. }),
                     is_visible,
@@ -190,33 +190,37 @@ fn names_of_other_networks_are_nxdomain_and_missing_types_nodata() {
             }
         }
     }
-    assert_eq!(answer_text(ask(&snapshot, tenants, "_apps.internal", Kind::Txt)), "tenant");
+    assert_eq!(answer_text(ask(&cluster_view, tenants, "_apps.internal", Kind::Txt)), "tenant");
     for kind in [Kind::A, Kind::Txt, Kind::Ns, Kind::Soa, Kind::Other] {
-        assert_eq!(answer_text(ask(&snapshot, DEFAULT, "shop.internal", kind)), "NODATA", "{kind:?}");
-        assert_eq!(answer_text(ask(&snapshot, DEFAULT, "unknown.internal", kind)), "NXDOMAIN", "{kind:?}");
+        assert_eq!(answer_text(ask(&cluster_view, DEFAULT, "shop.internal", kind)), "NODATA", "{kind:?}");
+        assert_eq!(
+            answer_text(ask(&cluster_view, DEFAULT, "unknown.internal", kind)),
+            "NXDOMAIN",
+            "{kind:?}"
+        );
     }
-    let Answer::Records { ttl, zone, .. } = ask(&snapshot, DEFAULT, "shop.internal", Kind::Aaaa) else {
+    let Answer::Records { ttl, zone, .. } = ask(&cluster_view, DEFAULT, "shop.internal", Kind::Aaaa) else {
         panic!()
     };
     assert_eq!((ttl, zone.ttl, zone.label_count), (5, 5, 1));
-    assert_eq!(answer_text(ask(&snapshot, DEFAULT, "internal", Kind::Soa)), "SOA");
+    assert_eq!(answer_text(ask(&cluster_view, DEFAULT, "internal", Kind::Soa)), "SOA");
 }
 
 #[test]
 fn names_of_private_zones_are_never_forwarded() {
-    let snapshot = snapshot();
+    let cluster_view = cluster_view();
     for name in ["x.internal", "internal", "shop.flycast", "2.0.a.a.d.f.ip6.arpa"] {
-        assert_ne!(ask(&snapshot, DEFAULT, name, Kind::Other), Answer::NotInZone, "{name}");
+        assert_ne!(ask(&cluster_view, DEFAULT, name, Kind::Other), Answer::NotInZone, "{name}");
     }
     for name in ["", "example.com", "internal.example.com", "xinternal", "b.a.d.f.ip6.arpa"] {
-        assert_eq!(ask(&snapshot, DEFAULT, name, Kind::Aaaa), Answer::NotInZone, "{name}");
+        assert_eq!(ask(&cluster_view, DEFAULT, name, Kind::Aaaa), Answer::NotInZone, "{name}");
     }
 }
 
 #[test]
 fn address_order_rotates_except_for_nearest_machines() {
-    let snapshot = snapshot();
-    let context = QueryContext { network: DEFAULT, snapshot: &snapshot, proximity: &TestProximity };
+    let cluster_view = cluster_view();
+    let context = QueryContext { network: DEFAULT, cluster_view: &cluster_view, proximity: &TestProximity };
     let answer = |name: &str, rotation| {
         answer_text(answer_private(&Question { name: &labels(name), kind: Kind::Aaaa, rotation }, &context))
     };
@@ -235,7 +239,7 @@ fn own_machine_is_nearer_than_one_that_is_a_fraction_of_a_millisecond_away() {
             false
         }
     }
-    let context = QueryContext { network: DEFAULT, snapshot: &snapshot(), proximity: &FromLhr };
+    let context = QueryContext { network: DEFAULT, cluster_view: &cluster_view(), proximity: &FromLhr };
     let question = Question { name: &labels("top1.nearest.of.shop.internal"), kind: Kind::Aaaa, rotation: 0 };
     assert_eq!(answer_text(answer_private(&question, &context)), THREE);
 }
@@ -244,19 +248,19 @@ fn own_machine_is_nearer_than_one_that_is_a_fraction_of_a_millisecond_away() {
 fn long_list_is_truncated_after_a_complete_entry() {
     let machines = (1..=5_000).map(|id| machine(id, 1, id as u32));
     let changes = Changes {
-        registry: Some((1, Arc::new(registry()))),
+        cluster_store: Some((1, Arc::new(cluster_store()))),
         nodes: vec![facts(node(1, "iad"), 1, machines)],
         ..Changes::default()
     };
-    let snapshot = fold(&Snapshot::default(), changes);
-    let answer = ask(&snapshot, DEFAULT, "vms.shop.internal", Kind::Txt);
+    let cluster_view = fold(&ClusterView::default(), changes);
+    let answer = ask(&cluster_view, DEFAULT, "vms.shop.internal", Kind::Txt);
     assert!(matches!(answer, Answer::Records { truncated: true, .. }));
     let text = answer_text(answer);
     assert!(text.len() <= MAX_TEXT && text.split(',').all(|entry| entry.len() == 18), "{}", text.len());
 }
 
-fn registry_with_addresses() -> Facts {
-    let mut facts = registry();
+fn cluster_store_with_addresses() -> Facts {
+    let mut facts = cluster_store();
     for (request, kind) in (100u128..).zip([AddressKind::V4, AddressKind::SharedV4, AddressKind::V6]) {
         let command = Command::Allocate { app: AppId(Ulid(1)), kind };
         facts.apply(&skein_model::facts::Proposal { request: Ulid(request), now_ms: 0, command }).0.unwrap();
@@ -266,7 +270,7 @@ fn registry_with_addresses() -> Facts {
 
 #[test]
 fn base_domain_serves_app_addresses_soa_and_name_servers() {
-    let facts = registry_with_addresses();
+    let facts = cluster_store_with_addresses();
     let servers = [
         NameServer { name: "ns1.localhost".into(), addresses: vec!["192.0.2.1".parse().unwrap()] },
         NameServer { name: "ns2.example.net".into(), addresses: Vec::new() },
@@ -306,8 +310,11 @@ fn base_domain_serves_app_addresses_soa_and_name_servers() {
 
 #[test]
 fn edges_take_the_place_of_placeholders() {
-    let facts =
-        skein_testing::with_server(&registry_with_addresses(), 1, &["192.0.2.7", "192.0.2.8", "2001:db8::7"]);
+    let facts = skein_testing::with_server(
+        &cluster_store_with_addresses(),
+        1,
+        &["192.0.2.7", "192.0.2.8", "2001:db8::7"],
+    );
     let servers = [NameServer { name: "iad-1.ns.localhost".into(), addresses: Vec::new() }];
     let edges = |is_ipv4| vec![if is_ipv4 { "192.0.2.7" } else { "2001:db8::7" }.parse().unwrap()];
     let authorities = ["ca.example".to_owned()];
@@ -331,7 +338,7 @@ fn edges_take_the_place_of_placeholders() {
 
 #[test]
 fn delegated_challenge_is_answered_with_a_short_ttl() {
-    let mut facts = registry_with_addresses();
+    let mut facts = cluster_store_with_addresses();
     let host: skein_model::HostName = "*.example.org".parse().unwrap();
     let kind = ChallengeKind::Dns01;
     let token = "t".to_owned();
@@ -397,10 +404,10 @@ proptest! {
         below in proptest::collection::vec(label(), 0..6),
         rotation: u16
     ) {
-        let snapshot = snapshot();
+        let cluster_view = cluster_view();
         let mut name: Vec<&[u8]> = below.iter().map(Vec::as_slice).collect();
         name.push(b"internal");
-        let context = QueryContext { network: DEFAULT, snapshot: &snapshot, proximity: &TestProximity };
+        let context = QueryContext { network: DEFAULT, cluster_view: &cluster_view, proximity: &TestProximity };
         let question = Question { name: &name, kind: Kind::Any, rotation };
         let text = answer_text(answer_private(&question, &context));
         let others = [MachineId::from_bits(5).to_string(), MachineId::from_bits(6).to_string()];
@@ -419,23 +426,23 @@ proptest! {
 
 #[test]
 fn flycast_name_resolves_only_in_the_network_of_the_address() {
-    let mut registry = registry();
-    let tenants = registry.app_by_name("tenant").unwrap().network;
-    let other = registry.app_by_name("foreign").unwrap().network;
+    let mut cluster_store = cluster_store();
+    let tenants = cluster_store.app_by_name("tenant").unwrap().network;
+    let other = cluster_store.app_by_name("foreign").unwrap().network;
     for (request, network) in (100u128..).zip([tenants, other]) {
         let command = Command::AllocateFlycast { app: AppId(Ulid(1)), network, region: None };
-        registry
+        cluster_store
             .apply(&skein_model::facts::Proposal { request: Ulid(request), now_ms: 0, command })
             .0
             .unwrap();
     }
-    let changes = Changes { registry: Some((1, Arc::new(registry))), ..Changes::default() };
-    let snapshot = fold(&Snapshot::default(), changes);
+    let changes = Changes { cluster_store: Some((1, Arc::new(cluster_store))), ..Changes::default() };
+    let cluster_view = fold(&ClusterView::default(), changes);
     for (network, expected) in [(DEFAULT, "NXDOMAIN"), (tenants, "fdaa:0:3::1:2"), (other, "fdaa:0:2::2:2")] {
-        assert_eq!(answer_text(ask(&snapshot, network, "shop.flycast", Kind::Aaaa)), expected);
-        assert_eq!(answer_text(ask(&snapshot, network, "empty.flycast", Kind::Aaaa)), "NXDOMAIN");
+        assert_eq!(answer_text(ask(&cluster_view, network, "shop.flycast", Kind::Aaaa)), expected);
+        assert_eq!(answer_text(ask(&cluster_view, network, "empty.flycast", Kind::Aaaa)), "NXDOMAIN");
     }
-    assert_eq!(answer_text(ask(&snapshot, tenants, "shop.flycast", Kind::A)), "NODATA");
-    assert_eq!(answer_text(ask(&snapshot, tenants, "iad.shop.flycast", Kind::Aaaa)), "NXDOMAIN");
-    assert_eq!(answer_text(ask(&snapshot, tenants, "flycast", Kind::Soa)), "SOA");
+    assert_eq!(answer_text(ask(&cluster_view, tenants, "shop.flycast", Kind::A)), "NODATA");
+    assert_eq!(answer_text(ask(&cluster_view, tenants, "iad.shop.flycast", Kind::Aaaa)), "NXDOMAIN");
+    assert_eq!(answer_text(ask(&cluster_view, tenants, "flycast", Kind::Soa)), "SOA");
 }

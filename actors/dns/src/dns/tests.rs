@@ -5,9 +5,9 @@ use hickory_proto::rr::rdata::opt::EdnsOption;
 use hickory_proto::rr::{DNSClass, RecordType};
 use proptest::prelude::*;
 use proptest::sample::select;
-use skein_cluster::published_snapshot;
+use skein_cluster::published_view;
+use skein_model::cluster_view::{Changes, fold};
 use skein_model::record::MachineRecord;
-use skein_model::snapshot::{Changes, fold};
 use skein_model::{AppId, NetworkId, NodeNumber};
 use skein_testing as testing;
 
@@ -32,11 +32,11 @@ fn servers() -> impl Strategy<Value = Dns> {
         let records = (1..=machines).map(|number| MachineRecord { number, ..testing::record(number.into()) });
         let facts = testing::state([testing::create_app(AppId(ulid::Ulid(1)), "hello")]);
         let changes = Changes {
-            registry: Some((1, Arc::new(facts))),
+            cluster_store: Some((1, Arc::new(facts))),
             nodes: vec![testing::facts(testing::node(1, "iad"), 1, records)],
             ..Changes::default()
         };
-        let (_, reader) = published_snapshot::channel(fold(&Snapshot::default(), changes));
+        let (_, reader) = published_view::channel(fold(&ClusterView::default(), changes));
         let config = DnsConfig {
             // No actor runs, so this server is never asked.
             upstream: forwards.then(|| Upstream::new(&["127.0.0.1:9".parse().unwrap()]).unwrap()),

@@ -7,11 +7,11 @@ use std::time::Duration;
 use hickory_proto::op::Message;
 use hickory_proto::rr::RecordType;
 use hickory_proto::rr::rdata::opt::{EdnsCode, EdnsOption};
-use skein_cluster::published_snapshot;
+use skein_cluster::published_view;
 use skein_dns::{Dns, DnsClient, DnsConfig, Transport};
+use skein_model::cluster_view::ClusterView;
 use skein_model::edges::{Edge, Edges, KnownEdge};
 use skein_model::facts::{AddressKind, Command};
-use skein_model::snapshot::Snapshot;
 use skein_model::{AppId, NodeNumber};
 use skein_testing::{self as testing, geo_database};
 use ulid::Ulid;
@@ -27,7 +27,7 @@ async fn server(database: Option<&Path>) -> Dns {
     ]);
     let facts = testing::with_server(&facts, 1, &["192.0.2.1"]);
     let (_, reader) =
-        published_snapshot::channel(Snapshot { registry: Arc::new(facts), ..Snapshot::default() });
+        published_view::channel(ClusterView { cluster_store: Arc::new(facts), ..ClusterView::default() });
     let config = DnsConfig {
         region: "iad".parse().ok(),
         geo_database: database.map(Path::to_owned),
@@ -77,8 +77,8 @@ async fn until(mut holds: impl AsyncFnMut() -> bool) {
 
 #[tokio::test]
 async fn place_is_that_of_the_subnet_or_of_the_resolver_or_of_the_name_server() {
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("places.mmdb");
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("places.mmdb");
     std::fs::write(&file, geo_database(&[("81.2.0.0/16", "cdg"), ("1.0.0.0/25", "sin")])).unwrap();
     let dns = server(Some(&file)).await;
     until(async || ask(&dns, "shop.localhost.", "81.2.0.1", &[]).await == "192.0.2.2").await;
@@ -106,8 +106,8 @@ async fn place_is_that_of_the_subnet_or_of_the_resolver_or_of_the_name_server() 
 
 #[tokio::test]
 async fn database_can_be_missing_damaged_and_replaced() {
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("places.mmdb");
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("places.mmdb");
     let dns = server(Some(&file)).await;
     let expect = async |address: &str, unusable: u8| {
         let metric = format!("skein_dns_geo_database_unusable {unusable}");

@@ -8,10 +8,10 @@ use hickory_proto::op::{Edns, Message, Query};
 use hickory_proto::rr::{Name, RecordType};
 use ractor::ActorRef;
 use skein_clock as clock;
-use skein_cluster::published_snapshot;
+use skein_cluster::published_view;
 use skein_dns::answer::NameServer;
 use skein_dns::{Dns, DnsClient, DnsConfig, DnsServer, Upstream};
-use skein_model::snapshot::{Changes, Snapshot, fold};
+use skein_model::cluster_view::{Changes, ClusterView, fold};
 use skein_model::suspicion::Proximity;
 use skein_model::{AppId, NetworkId, NodeNumber};
 use skein_supervise::SupervisorMessage;
@@ -36,12 +36,12 @@ pub(crate) fn server(machines: u32, upstream: Option<Upstream>, max_waiting_per_
     let records = (1..=machines)
         .map(|number| skein_model::record::MachineRecord { number, ..testing::record(number.into()) });
     let changes = Changes {
-        registry: Some((1, Arc::new(testing::state([testing::create_app(AppId(Ulid(1)), "hello")])))),
+        cluster_store: Some((1, Arc::new(testing::state([testing::create_app(AppId(Ulid(1)), "hello")])))),
         nodes: vec![testing::facts(testing::node(1, "iad"), 1, records)],
         ..Changes::default()
     };
     let servers = vec![NameServer { name: "ns1.localhost".into(), addresses: Vec::new() }];
-    let (_, reader) = published_snapshot::channel(fold(&Snapshot::default(), changes));
+    let (_, reader) = published_view::channel(fold(&ClusterView::default(), changes));
     Dns::new(
         DnsConfig { upstream, max_waiting_per_client, servers, ..DnsConfig::default() },
         reader,

@@ -11,8 +11,8 @@ use std::time::Duration;
 use skein_cluster::BoxFuture;
 use skein_descriptors::{DescriptorShortage, DescriptorUse};
 use skein_model::AppId;
+use skein_model::cluster_view::ClusterView;
 use skein_model::service::HandlerChain;
-use skein_model::snapshot::Snapshot;
 use skein_splice::Stream;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
@@ -44,9 +44,9 @@ fn serve_later(state: Arc<ProxyState>, connections: Arc<Connections>, accepted: 
     let force_close = connections.force_close.clone();
     tasks.spawn(force_close.run_until_cancelled_owned(async move {
         let public = accepted.addresses.public;
-        let is_pending = |snapshot: &Snapshot| config_wait::is_service_pending(snapshot, public);
-        let snapshot = config_wait::wait_while(&state, is_pending).await;
-        match hosts::port_handlers(&snapshot, public) {
+        let is_pending = |cluster_view: &ClusterView| config_wait::is_service_pending(cluster_view, public);
+        let cluster_view = config_wait::wait_while(&state, is_pending).await;
+        match hosts::port_handlers(&cluster_view, public) {
             Some(handlers) => serve(state, &connections, accepted, handlers),
             None => state.metrics.count_closed_at_once(),
         }
@@ -101,8 +101,11 @@ async fn open(
             http::begin(state, addresses, BatchedWriter::new(stream), None, connections, permit).await
         }
         HandlerChain::Raw | HandlerChain::ProxyProto => {
-            let app =
-                state.reader.load().registry.app_at(addresses.public.ip(), addresses.public.port().into())?;
+            let app = state
+                .reader
+                .load()
+                .cluster_store
+                .app_at(addresses.public.ip(), addresses.public.port().into())?;
             Some(Box::pin(serve_raw(state, addresses, app, stream, connections)))
         }
         HandlerChain::TlsHttp | HandlerChain::Tls | HandlerChain::TlsProxyProto => {
@@ -252,10 +255,10 @@ enum Decision {
 }
 
 impl Decision {
-    fn of(snapshot: &Snapshot, public: SocketAddr) -> Self {
-        match hosts::port_handlers(snapshot, public) {
+    fn of(cluster_view: &ClusterView, public: SocketAddr) -> Self {
+        match hosts::port_handlers(cluster_view, public) {
             Some(handlers) => Self::Serve(handlers),
-            None if config_wait::is_service_pending(snapshot, public) => Self::Wait,
+            None if config_wait::is_service_pending(cluster_view, public) => Self::Wait,
             None => Self::Close,
         }
     }
@@ -318,28 +321,27 @@ impl Acceptor {
 
     fn handle(&mut self, stream: TcpStream, client: SocketAddr) {
         let AcceptTask { state, public, has_proxy_header, limit, .. } = &self.task;
-        let snapshot = state.reader.load();
+        let cluster_view = state.reader.load();
         // With a PROXY header, the client connected to a port of the header's sender, not to a mapped port of
         // this edge.
         let is_mapped = matches!(public, PublicAddress::Fixed(_)) && !has_proxy_header;
         let (client, public) = match *public {
             PublicAddress::Fixed(public) => (client, public),
             PublicAddress::Destination => {
-                let resolved = stream
-                    .local_addr()
-                    .ok()
-                    .and_then(|local| hosts::public_address(&snapshot.registry, state.config.node, local));
+                let resolved = stream.local_addr().ok().and_then(|local| {
+                    hosts::public_address(&cluster_view.cluster_store, state.config.node, local)
+                });
                 let Some(public) = resolved else { return state.metrics.count_closed_at_once() };
                 (SocketAddr::new(client.ip().to_canonical(), client.port()), public)
             }
         };
         let decision = match self.last_decision {
-            Some((version, address, decision)) if version == snapshot.version && address == public => {
+            Some((version, address, decision)) if version == cluster_view.version && address == public => {
                 decision
             }
             _ => {
-                let decision = Decision::of(&snapshot, public);
-                self.last_decision = Some((snapshot.version, public, decision));
+                let decision = Decision::of(&cluster_view, public);
+                self.last_decision = Some((cluster_view.version, public, decision));
                 decision
             }
         };

@@ -9,8 +9,8 @@ use std::time::Duration;
 use http::{Method, Uri, request};
 use rustls::server::ClientHello;
 use skein_cluster::certificates::ACME_ALPN;
+use skein_model::cluster_view::ClusterView;
 use skein_model::facts::{Challenge, ChallengeKind, Duty};
-use skein_model::snapshot::Snapshot;
 use skein_model::wire::Query;
 use skein_model::{HostName, codec};
 
@@ -55,20 +55,20 @@ async fn find_challenge(
     host: &HostName,
     matches: impl Fn(&Challenge) -> bool,
 ) -> Option<Arc<Challenge>> {
-    let snapshot = state.reader.load();
-    let known = snapshot.registry.challenge(host.as_str()).filter(|challenge| matches(challenge));
+    let cluster_view = state.reader.load();
+    let known = cluster_view.cluster_store.challenge(host.as_str()).filter(|challenge| matches(challenge));
     if let Some(challenge) = known {
         return Some(Arc::clone(challenge));
     }
-    let challenge = query_orderer(state, &snapshot, host).await?;
+    let challenge = query_orderer(state, &cluster_view, host).await?;
     matches(&challenge).then(|| Arc::new(challenge))
 }
 
 /// Asks the node that orders certificates for the challenge of a host name. `None` if that node has no
 /// such challenge, if no other node orders certificates, if the cluster orders none for the name, if too many such
 /// queries are in progress, or if the query fails.
-async fn query_orderer(state: &ProxyState, snapshot: &Snapshot, host: &HostName) -> Option<Challenge> {
-    let facts = &snapshot.registry;
+async fn query_orderer(state: &ProxyState, cluster_view: &ClusterView, host: &HostName) -> Option<Challenge> {
+    let facts = &cluster_view.cluster_store;
     let orderer = facts.lease(Duty::Certificates).filter(|lease| lease.node != state.config.node)?;
     if facts.hostname(host.as_str()).is_some_and(|hostname| !hostname.acme) {
         return None;

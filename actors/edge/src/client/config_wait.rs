@@ -6,7 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use skein_model::snapshot::{AppView, Snapshot};
+use skein_model::cluster_view::{AppView, ClusterView};
 
 use crate::proxy::hosts;
 use crate::proxy::state::ProxyState;
@@ -15,35 +15,38 @@ use crate::proxy::state::ProxyState;
 const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Whether the app has a Machine on a live node whose ports are not known yet.
-fn lacks_config(snapshot: &Snapshot, app: &AppView) -> bool {
-    let alive = |node| snapshot.nodes.get(node).is_some_and(|node| node.alive);
+fn lacks_config(cluster_view: &ClusterView, app: &AppView) -> bool {
+    let alive = |node| cluster_view.nodes.get(node).is_some_and(|node| node.alive);
     app.machines.values().any(|machine| machine.last_config().is_none() && alive(&machine.node))
 }
 
 /// Whether a missing configuration may define this port of the app.
-pub(crate) fn is_port_pending(snapshot: &Snapshot, app: &AppView, port: u16) -> bool {
-    hosts::service(app, port).is_none() && lacks_config(snapshot, app)
+pub(crate) fn is_port_pending(cluster_view: &ClusterView, app: &AppView, port: u16) -> bool {
+    hosts::service(app, port).is_none() && lacks_config(cluster_view, app)
 }
 
 /// Whether a missing configuration may define a service at this public address and port.
-pub(crate) fn is_service_pending(snapshot: &Snapshot, public: SocketAddr) -> bool {
-    hosts::port_handlers(snapshot, public).is_none()
-        && apps(snapshot, public.ip()).any(|app| lacks_config(snapshot, app))
+pub(crate) fn is_service_pending(cluster_view: &ClusterView, public: SocketAddr) -> bool {
+    hosts::port_handlers(cluster_view, public).is_none()
+        && apps(cluster_view, public.ip()).any(|app| lacks_config(cluster_view, app))
 }
 
 /// The apps that have this public address.
-fn apps(snapshot: &Snapshot, public: IpAddr) -> impl Iterator<Item = &Arc<AppView>> {
-    let facts = &snapshot.registry;
+fn apps(cluster_view: &ClusterView, public: IpAddr) -> impl Iterator<Item = &Arc<AppView>> {
+    let facts = &cluster_view.cluster_store;
     let dedicated = facts.app_of_address(public);
     let is_shared = facts.is_shared(public);
-    snapshot
+    cluster_view
         .apps
         .values()
         .filter(move |view| dedicated == Some(view.app.id) || (is_shared && facts.uses_shared(view.app.id)))
 }
 
 /// The first cluster view for which `is_pending` is false, or the current one after [`TIMEOUT`].
-pub(crate) async fn wait_while(state: &ProxyState, is_pending: impl Fn(&Snapshot) -> bool) -> Arc<Snapshot> {
+pub(crate) async fn wait_while(
+    state: &ProxyState,
+    is_pending: impl Fn(&ClusterView) -> bool,
+) -> Arc<ClusterView> {
     let mut versions = state.reader.watch();
     let settled = async { while is_pending(&state.reader.load()) && versions.changed().await.is_ok() {} };
     // After the timeout, the current cluster view decides.

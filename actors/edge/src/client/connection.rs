@@ -74,9 +74,9 @@ impl Connection {
 
     /// Applies the app's timeouts before the first request, if the public address belongs to one app.
     pub(crate) fn apply_app_timeouts(&self) {
-        let snapshot = self.state.reader.load();
-        let app = snapshot.registry.app_of_address(self.addresses.public.ip());
-        let app = app.and_then(|app| snapshot.apps.get(&app));
+        let cluster_view = self.state.reader.load();
+        let app = cluster_view.cluster_store.app_of_address(self.addresses.public.ip());
+        let app = app.and_then(|app| cluster_view.apps.get(&app));
         if let Some((_, settings)) = app.and_then(|app| hosts::service(app, self.addresses.public.port())) {
             self.timeouts.set_app_limits(settings.http_options.as_ref());
         }

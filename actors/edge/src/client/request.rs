@@ -12,10 +12,10 @@ use hyper::body::Incoming;
 use hyper::upgrade::OnUpgrade;
 use skein_clock as clock;
 use skein_entropy::Entropy;
+use skein_model::cluster_view::{AppView, ClusterView};
 use skein_model::code::ErrorCode;
 use skein_model::machine::{HttpOptions, Port};
 use skein_model::service::HandlerChain;
-use skein_model::snapshot::{AppView, Snapshot};
 use skein_model::{Random, RequestId, attr};
 use skein_routing::explain::{MAX_TEXT, bounded};
 use skein_routing::headers;
@@ -55,7 +55,7 @@ pub(crate) async fn handle(
 ) -> (Response<ResponseBody>, Option<Box<Tunnel>>) {
     let state = &connection.state;
     let mut rng = Entropy::default();
-    let (version, mut context, mut snapshot);
+    let (version, mut context, mut cluster_view);
     let prepared = {
         // This scope frees the memory of the head before the request waits for its Machine.
         let (mut parts, incoming) = request.into_parts();
@@ -71,10 +71,11 @@ pub(crate) async fn handle(
         version = parts.version;
         context = begin_context(connection, &parts, start_us / 1000, &mut rng);
         connection.timeouts.begin_request();
-        snapshot = state.reader.load();
-        let mut destination = resolve(connection, &snapshot, &parts);
-        let awaits_config =
-            destination.as_ref().is_ok_and(|destination| destination.awaits_config(connection, &snapshot));
+        cluster_view = state.reader.load();
+        let mut destination = resolve(connection, &cluster_view, &parts);
+        let awaits_config = destination
+            .as_ref()
+            .is_ok_and(|destination| destination.awaits_config(connection, &cluster_view));
         if awaits_config || challenge::token(&parts.method, &parts.uri).is_some() {
             if let Some(answer) = Box::pin(answer_challenge_or_wait_for_config(connection, &parts)).await {
                 return (
@@ -82,8 +83,8 @@ pub(crate) async fn handle(
                     None,
                 );
             }
-            snapshot = state.reader.load();
-            destination = resolve(connection, &snapshot, &parts);
+            cluster_view = state.reader.load();
+            destination = resolve(connection, &cluster_view, &parts);
         }
         // Some HTTP/2 clients end a request without a body with an empty DATA frame, so only the first frame
         // shows whether there is a body.
@@ -93,7 +94,7 @@ pub(crate) async fn handle(
         match destination {
             Ok(destination) => {
                 let body = body.map(|body| (body, expects_continue));
-                prepare((connection, shared), &snapshot, destination, parts, body, start_us, &mut context)
+                prepare((connection, shared), &cluster_view, destination, parts, body, start_us, &mut context)
             }
             Err(reply) => Err((reply, parts.headers)),
         }
@@ -106,7 +107,7 @@ pub(crate) async fn handle(
     };
     let RequestContext { routing, trace, started, .. } = &mut *context;
     let routed = match routing {
-        Some(routing) => route(state, snapshot, &mut request, (routing, trace), *started, &mut rng).await,
+        Some(routing) => route(state, cluster_view, &mut request, (routing, trace), *started, &mut rng).await,
         // Not reached, because `prepare` sets the routing.
         None => Err(Reply::Code(ErrorCode::PR01, None)),
     };
@@ -224,9 +225,9 @@ async fn answer_challenge_or_wait_for_config(
     {
         return Some(answer);
     }
-    let is_pending = |snapshot: &Snapshot| {
-        resolve(connection, snapshot, parts)
-            .is_ok_and(|destination| destination.awaits_config(connection, snapshot))
+    let is_pending = |cluster_view: &ClusterView| {
+        resolve(connection, cluster_view, parts)
+            .is_ok_and(|destination| destination.awaits_config(connection, cluster_view))
     };
     config_wait::wait_while(state, is_pending).await;
     None
@@ -295,16 +296,16 @@ struct Destination<'s> {
 
 impl Destination<'_> {
     /// Whether a configuration that has not arrived yet may define the app's port.
-    fn awaits_config(&self, connection: &Connection, snapshot: &Snapshot) -> bool {
+    fn awaits_config(&self, connection: &Connection, cluster_view: &ClusterView) -> bool {
         self.service.is_none()
-            && config_wait::is_port_pending(snapshot, self.app, connection.addresses.public.port())
+            && config_wait::is_port_pending(cluster_view, self.app, connection.addresses.public.port())
     }
 }
 
 /// Finds the app and service of a request.
 fn resolve<'s>(
     connection: &Connection,
-    snapshot: &'s Snapshot,
+    cluster_view: &'s ClusterView,
     parts: &request::Parts,
 ) -> Result<Destination<'s>, Reply> {
     let state = &connection.state;
@@ -321,7 +322,7 @@ fn resolve<'s>(
         let may_omit_host = *version == Version::HTTP_10 && !headers.contains_key(HOST);
         if may_omit_host { Ok(Cow::Borrowed("")) } else { Err(reply) }
     })?;
-    let app = hosts::app(snapshot, addresses.public.ip(), &host)?;
+    let app = hosts::app(cluster_view, addresses.public.ip(), &host)?;
     let replay_cache_host = state.replay_cache.has_entries(app.app.id).then(|| Box::from(&*host));
     Ok(Destination { app, replay_cache_host, service: hosts::service(app, addresses.public.port()) })
 }
@@ -330,7 +331,7 @@ fn resolve<'s>(
 #[expect(clippy::result_large_err, reason = "the error response needs the client's headers")]
 fn prepare<'c>(
     (connection, shared): (&Connection, &'c SharedHeaders),
-    snapshot: &Snapshot,
+    cluster_view: &ClusterView,
     destination: Destination<'_>,
     parts: request::Parts,
     // The flag tells whether the client waits for `100 Continue`.
@@ -340,7 +341,7 @@ fn prepare<'c>(
 ) -> Result<ProxiedRequest<'c>, (Reply, HeaderMap)> {
     let addresses = connection.addresses;
     let request::Parts { method, uri, version, mut headers, mut extensions, .. } = parts;
-    record_app(connection, snapshot, destination.app, context);
+    record_app(connection, cluster_view, destination.app, context);
     let target = uri.path_and_query().map_or(Uri::from_static("/"), |target| Uri::from(target.clone()));
     let settings = match port_settings(connection, &destination, &uri, &headers, &target) {
         Ok(settings) => settings,
@@ -370,7 +371,7 @@ fn prepare<'c>(
     let cache_key = destination
         .replay_cache_host
         .and_then(|host| replay_cache::key(settings, host, &target, headers.map()));
-    let routing = begin_routing(connection, snapshot, destination.app, headers.map(), cache_key, context);
+    let routing = begin_routing(connection, cluster_view, destination.app, headers.map(), cache_key, context);
     context.routing = Some(routing);
     let options = settings.http_options.as_ref();
     let is_stream = version == Version::HTTP_2
@@ -398,13 +399,18 @@ fn prepare<'c>(
 }
 
 /// Records the app of the request in the metrics, the log and the trace.
-fn record_app(connection: &Connection, snapshot: &Snapshot, app: &AppView, context: &mut RequestContext) {
+fn record_app(
+    connection: &Connection,
+    cluster_view: &ClusterView,
+    app: &AppView,
+    context: &mut RequestContext,
+) {
     let counters = connection.state.metrics.app(app.app.id);
     connection.set_app(&counters);
     counters.retry_budget.record_request(clock::monotonic_ms_at(context.started));
     context.app = Some((app.app.name.clone(), counters));
     context.org = Some(app.app.org);
-    context.trace.set_app(&snapshot.registry, app.app.id);
+    context.trace.set_app(&cluster_view.cluster_store, app.app.id);
 }
 
 /// Returns the settings of the app's port.
@@ -462,7 +468,7 @@ fn normalize_headers(headers: &mut HeaderMap, uri: &Uri, version: Version, trace
 /// entries for the app. A cached replay determines the first target.
 fn begin_routing(
     connection: &Connection,
-    snapshot: &Snapshot,
+    cluster_view: &ClusterView,
     app: &AppView,
     headers: &HeaderMap,
     cache_key: Option<CacheKey>,
@@ -473,12 +479,16 @@ fn begin_routing(
     let mark = context.replay_cache_mark;
     let started = context.started;
     let select =
-        || hosts::with_address_region(read_selection(headers, &state.regions), snapshot, public.ip());
+        || hosts::with_address_region(read_selection(headers, &state.regions), cluster_view, public.ip());
     let mut routing = Routing::new(app, public.port(), select(), mark, started, state.timeouts());
     if let Some(key) = cache_key {
         let cache_state = ReplayCacheState::new(app.app.id, key, select(), mark);
         let estimates = state.estimates.load();
-        routing.route_by_cache(cache_state, headers, &state.routing_inputs(snapshot, &estimates, started));
+        routing.route_by_cache(
+            cache_state,
+            headers,
+            &state.routing_inputs(cluster_view, &estimates, started),
+        );
     }
     routing
 }

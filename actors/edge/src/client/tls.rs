@@ -15,9 +15,9 @@ use config::config;
 use rustls::{HandshakeKind, ProtocolVersion, ServerConfig};
 use skein_clock as clock;
 use skein_model::AppId;
+use skein_model::cluster_view::ClusterView;
 use skein_model::code::ErrorCode;
 use skein_model::service::HandlerChain;
-use skein_model::snapshot::Snapshot;
 use skein_model::tls::TlsSettings;
 pub(crate) use stream::ClientTlsStream;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
@@ -197,13 +197,13 @@ where
         let _gone = stream.shutdown().await;
         return Ok(None);
     }
-    let is_pending = |snapshot: &Snapshot| {
-        let app = hosts::app(snapshot, addresses.public.ip(), name.as_deref().unwrap_or_default());
-        app.is_ok_and(|app| config_wait::is_port_pending(snapshot, app, addresses.public.port()))
+    let is_pending = |cluster_view: &ClusterView| {
+        let app = hosts::app(cluster_view, addresses.public.ip(), name.as_deref().unwrap_or_default());
+        app.is_ok_and(|app| config_wait::is_port_pending(cluster_view, app, addresses.public.port()))
     };
-    let snapshot = config_wait::wait_while(state, is_pending).await;
-    *server_name = name.clone().filter(|name| hosts::app(&snapshot, addresses.public.ip(), name).is_ok());
-    let chosen = choose(state, &snapshot, addresses, name, chains);
+    let cluster_view = config_wait::wait_while(state, is_pending).await;
+    *server_name = name.clone().filter(|name| hosts::app(&cluster_view, addresses.public.ip(), name).is_ok());
+    let chosen = choose(state, &cluster_view, addresses, name, chains);
     let (app, chain, config) = match chosen {
         Ok(chosen) => chosen,
         Err(failure) => {
@@ -235,16 +235,16 @@ where
 /// Selects the app for a server name at the public address, and the TLS configuration of the app's port.
 fn choose(
     state: &ProxyState,
-    snapshot: &Snapshot,
+    cluster_view: &ClusterView,
     addresses: ClientAddresses,
     name: Option<String>,
     chains: &[HandlerChain],
 ) -> Result<(AppId, HandlerChain, ServerConfig), HandshakeFailure> {
     let server_name = name.as_deref().unwrap_or_default();
-    let found = hosts::app(snapshot, addresses.public.ip(), server_name).ok().and_then(|app| {
+    let found = hosts::app(cluster_view, addresses.public.ip(), server_name).ok().and_then(|app| {
         let (chain, port) = hosts::service(app, addresses.public.port())?;
-        let is_served =
-            chains.contains(&chain) && hosts::is_open(&snapshot.registry, app, addresses.public, chain);
+        let is_served = chains.contains(&chain)
+            && hosts::is_open(&cluster_view.cluster_store, app, addresses.public, chain);
         is_served.then_some((app, chain, port))
     });
     let (Some((app, chain, port)), Some(certificates)) = (found, &state.config.certificates) else {
@@ -256,14 +256,16 @@ fn choose(
     let settings = TlsSettings::read(chain, port.tls_options.as_deref())
         .map_err(|error| HandshakeFailure::Unusable(error.to_string()))?;
     let public = addresses.public.ip();
-    let is_default = hosts::is_default_name(snapshot, app, public, server_name);
+    let is_default = hosts::is_default_name(cluster_view, app, public, server_name);
     let certificate = |name: &str, is_default| {
-        certificates.of(&snapshot.registry, app.app.id, name, is_default).map_err(HandshakeFailure::Unusable)
+        certificates
+            .of(&cluster_view.cluster_store, app.app.id, name, is_default)
+            .map_err(HandshakeFailure::Unusable)
     };
     let mut key = certificate(server_name, is_default)?;
     if key.is_none()
         && chain == HandlerChain::PgTls
-        && let Some(default) = hosts::default_name(snapshot, app, public)
+        && let Some(default) = hosts::default_name(cluster_view, app, public)
     {
         // A PostgreSQL server always presents its certificate: many clients send no server name, and
         // verification is up to them.

@@ -111,11 +111,13 @@ matches!(*key, ListenerKey::Udp(public) if self.receives_at(public) && !keep(pub
     /// # Errors
     /// [`io::ErrorKind::ConnectionRefused`] if no app has a UDP service there, and any error of the operating system.
     pub async fn local_udp_address(&self, public: SocketAddr) -> io::Result<SocketAddr> {
-        let snapshot = self.0.state.reader.load();
+        let cluster_view = self.0.state.reader.load();
         let port = PublicPort::Udp(public.port());
-        let app = snapshot.registry.app_at(public.ip(), port).and_then(|app| snapshot.apps.get(&app));
+        let app =
+            cluster_view.cluster_store.app_at(public.ip(), port).and_then(|app| cluster_view.apps.get(&app));
         // A mapping to loopback would take the place of the server's socket, which is not open yet.
-        let is_closed = snapshot.registry.stands_for_shared(public.ip()) && !self.receives_at(public);
+        let is_closed =
+            cluster_view.cluster_store.stands_for_shared(public.ip()) && !self.receives_at(public);
         if is_closed || !app.is_some_and(|app| app.has_service(port)) {
             return Err(io::ErrorKind::ConnectionRefused.into());
         }

@@ -6,7 +6,7 @@ use std::task::Poll;
 
 use http::header::EXPECT;
 use http::{Request, StatusCode};
-use skein_cluster::SnapshotReader;
+use skein_cluster::ClusterViewReader;
 use skein_model::wire::{Frame, ResponseHead};
 
 use crate::body::buffered::RequestBody;
@@ -66,13 +66,13 @@ impl InterimFrames {
     }
 
     /// Takes the waiting frames that all edges of the cluster can read.
-    pub(crate) fn take(&self, cluster: &SnapshotReader) -> Vec<Frame> {
+    pub(crate) fn take(&self, cluster: &ClusterViewReader) -> Vec<Frame> {
         if !self.has_waiting.load(Ordering::Relaxed) {
             return Vec::new();
         }
         self.has_waiting.store(false, Ordering::Relaxed);
         let mut frames = std::mem::take(&mut *self.waiting.lock().unwrap_or_else(PoisonError::into_inner));
-        if cluster.load().registry.level() < INTERIM_LEVEL {
+        if cluster.load().cluster_store.level() < INTERIM_LEVEL {
             frames.retain(|frame| *frame == Frame::Continue);
         }
         frames

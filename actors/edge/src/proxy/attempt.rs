@@ -181,7 +181,7 @@ impl ProxiedRequest<'_> {
         };
         let span = machine_span(trace, &self.method, &admitted);
         if span.is_sampled() {
-            span.set_app(&state.reader.load().registry, target.app);
+            span.set_app(&state.reader.load().cluster_store, target.app);
         }
         note_attempt(&span, routing);
         let body = self.reader().map_or_else(RequestBody::empty, RequestBody::buffered);

@@ -9,11 +9,11 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use skein_cluster::SnapshotReader;
+use skein_cluster::ClusterViewReader;
 use skein_cluster::backhaul::Peers;
 use skein_model::AppId;
+use skein_model::cluster_view::ClusterView;
 use skein_model::region::RegionCode;
-use skein_model::snapshot::Snapshot;
 use skein_model::suspicion::Proximity as _;
 use skein_routing::autostop::decider::deciders;
 use skein_routing::autostop::start::Demand;
@@ -65,7 +65,7 @@ pub(crate) struct Demands(Arc<DemandTable>);
 #[derive(Debug)]
 struct DemandTable {
     starts: Arc<dyn MachineStarter>,
-    reader: SnapshotReader,
+    reader: ClusterViewReader,
     peers: Arc<Peers>,
     estimates: Arc<SharedEstimates>,
     tasks: TaskTracker,
@@ -75,7 +75,7 @@ struct DemandTable {
 impl Demands {
     pub(crate) fn new(
         starts: Arc<dyn MachineStarter>,
-        reader: SnapshotReader,
+        reader: ClusterViewReader,
         peers: Arc<Peers>,
         estimates: Arc<SharedEstimates>,
         tasks: TaskTracker,
@@ -152,14 +152,14 @@ impl DemandTable {
                 return;
             }
         };
-        let snapshot = self.reader.load();
-        let Some(view) = snapshot.apps.get(&app) else { return };
-        let in_flight = in_flight(&snapshot, &self.estimates.load(), app, region);
+        let cluster_view = self.reader.load();
+        let Some(view) = cluster_view.apps.get(&app) else { return };
+        let in_flight = in_flight(&cluster_view, &self.estimates.load(), app, region);
         let waiting = state.waiting.load(Ordering::Acquire);
         // A request that was sent to another region, because no Machine runs here, counts there. Report at least one
         // request, so that a Machine is started here.
         let waiting = if in_flight == 0 { waiting.max(1) } else { waiting };
-        let mut order = deciders(view, region, &snapshot);
+        let mut order = deciders(view, region, &cluster_view);
         order.sort_by_key(|node| self.peers.suspect(*node));
         for decider in order {
             match self.starts.demand(decider, (app, port, region), Demand { waiting, in_flight }).await {
@@ -170,8 +170,8 @@ impl DemandTable {
     }
 }
 
-fn in_flight(snapshot: &Snapshot, estimates: &Estimates, app: AppId, region: RegionCode) -> u32 {
-    let machines = snapshot.apps.get(&app).into_iter().flat_map(|app| app.machines.values());
+fn in_flight(cluster_view: &ClusterView, estimates: &Estimates, app: AppId, region: RegionCode) -> u32 {
+    let machines = cluster_view.apps.get(&app).into_iter().flat_map(|app| app.machines.values());
     let in_region = machines.filter(|machine| machine.region == region);
     in_region.filter_map(|machine| Some(estimates.get(machine.record.id)?.own_requests())).sum()
 }

@@ -10,10 +10,10 @@ use http::HeaderMap;
 use http::header::HOST;
 use http::uri::{Authority, Uri};
 use skein_model::NodeNumber;
+use skein_model::cluster_view::{AppView, ClusterView};
 use skein_model::facts::Facts;
 use skein_model::machine::Port;
 use skein_model::service::{HandlerChain, PublicPort};
-use skein_model::snapshot::{AppView, Snapshot};
 use skein_routing::replay::client_selection::ClientSelection;
 
 use crate::proxy::reply::Reply;
@@ -64,29 +64,37 @@ fn parse_simple_host(value: &[u8]) -> Option<&str> {
 ///
 /// # Errors
 /// [`Reply::UnknownHost`], which does not reveal whether such an app exists at another address.
-pub(crate) fn app<'s>(snapshot: &'s Snapshot, public: IpAddr, host: &str) -> Result<&'s Arc<AppView>, Reply> {
+pub(crate) fn app<'s>(
+    cluster_view: &'s ClusterView,
+    public: IpAddr,
+    host: &str,
+) -> Result<&'s Arc<AppView>, Reply> {
     let unknown = || Reply::UnknownHost(host.chars().take(253).collect());
-    if let Some(app) = snapshot.registry.app_of_address(public) {
-        return snapshot.apps.get(&app).ok_or_else(unknown);
+    if let Some(app) = cluster_view.cluster_store.app_of_address(public) {
+        return cluster_view.apps.get(&app).ok_or_else(unknown);
     }
-    let settings = snapshot.registry.settings().ok_or_else(unknown)?;
+    let settings = cluster_view.cluster_store.settings().ok_or_else(unknown)?;
     let name = host.strip_suffix(settings.base_domain.as_str()).and_then(|rest| rest.strip_suffix('.'));
     let app = match name {
-        Some(name) => snapshot.app_by_name(name),
-        None => snapshot.registry.hostname_for(host).and_then(|hostname| snapshot.apps.get(&hostname.app)),
+        Some(name) => cluster_view.app_by_name(name),
+        None => cluster_view
+            .cluster_store
+            .hostname_for(host)
+            .and_then(|hostname| cluster_view.apps.get(&hostname.app)),
     };
     let app = app.ok_or_else(unknown)?;
-    let has_address = snapshot.registry.is_shared(public) && snapshot.registry.uses_shared(app.app.id);
+    let has_address =
+        cluster_view.cluster_store.is_shared(public) && cluster_view.cluster_store.uses_shared(app.app.id);
     has_address.then_some(app).ok_or_else(unknown)
 }
 
 /// Adds the preferred region of a Flycast address to a selection, unless the client selected Machines itself.
 pub(crate) fn with_address_region(
     selection: ClientSelection,
-    snapshot: &Snapshot,
+    cluster_view: &ClusterView,
     public: IpAddr,
 ) -> ClientSelection {
-    let region = snapshot.registry.flycast_at(public).and_then(|address| address.region);
+    let region = cluster_view.cluster_store.flycast_at(public).and_then(|address| address.region);
     match region {
         Some(region) if selection == ClientSelection::default() => {
             ClientSelection { prefer: vec![region.to_string()], ..selection }
@@ -97,23 +105,23 @@ pub(crate) fn with_address_region(
 
 /// Whether `name` is the app's default name at a public or Flycast address, as [`default_name`] returns it. At an
 /// address that only the app has, `localhost` is one too if that is the base domain.
-pub(crate) fn is_default_name(snapshot: &Snapshot, app: &AppView, public: IpAddr, name: &str) -> bool {
+pub(crate) fn is_default_name(cluster_view: &ClusterView, app: &AppView, public: IpAddr, name: &str) -> bool {
     let rest = name.strip_prefix(app.app.name.as_str()).and_then(|rest| rest.strip_prefix('.'));
-    let is_bare = name == "localhost" && snapshot.registry.app_of_address(public).is_some();
+    let is_bare = name == "localhost" && cluster_view.cluster_store.app_of_address(public).is_some();
     let rest = rest.or(is_bare.then_some(name));
-    rest.is_some() && rest == default_domain(snapshot, public)
+    rest.is_some() && rest == default_domain(cluster_view, public)
 }
 
 /// The app's default name: `<app>.flycast` at a Flycast address, else `<app>.<base domain>`.
-pub(crate) fn default_name(snapshot: &Snapshot, app: &AppView, public: IpAddr) -> Option<String> {
-    Some(format!("{}.{}", app.app.name, default_domain(snapshot, public)?))
+pub(crate) fn default_name(cluster_view: &ClusterView, app: &AppView, public: IpAddr) -> Option<String> {
+    Some(format!("{}.{}", app.app.name, default_domain(cluster_view, public)?))
 }
 
-fn default_domain(snapshot: &Snapshot, public: IpAddr) -> Option<&str> {
-    if snapshot.registry.flycast_at(public).is_some() {
+fn default_domain(cluster_view: &ClusterView, public: IpAddr) -> Option<&str> {
+    if cluster_view.cluster_store.flycast_at(public).is_some() {
         return Some("flycast");
     }
-    snapshot.registry.settings().map(|settings| settings.base_domain.as_str())
+    cluster_view.cluster_store.settings().map(|settings| settings.base_domain.as_str())
 }
 
 /// The handlers and settings of an app's port, from the first Machine that has the port.
@@ -149,17 +157,17 @@ pub(crate) enum PortHandlers {
 }
 
 /// How a public address and port is served; `None` if no service has it.
-pub(crate) fn port_handlers(snapshot: &Snapshot, public: SocketAddr) -> Option<PortHandlers> {
-    let facts = &snapshot.registry;
+pub(crate) fn port_handlers(cluster_view: &ClusterView, public: SocketAddr) -> Option<PortHandlers> {
+    let facts = &cluster_view.cluster_store;
     let port = PublicPort::Tcp(public.port());
     let chain = |app: &AppView| service(app, public.port()).map(|(chain, _)| chain);
     let mut chains = BTreeSet::new();
     if let Some(app) = facts.app_at(public.ip(), port) {
-        if let Some(chain) = snapshot.apps.get(&app).and_then(|app| chain(app)) {
+        if let Some(chain) = cluster_view.apps.get(&app).and_then(|app| chain(app)) {
             return Some(PortHandlers::Dedicated(chain));
         }
     } else if facts.is_shared(public.ip()) {
-        for (id, app) in &snapshot.apps {
+        for (id, app) in &cluster_view.apps {
             chains.extend(chain(app).filter(|chain| facts.check_shared_port(*id, port, *chain).is_ok()));
         }
     }

@@ -4,8 +4,8 @@
 
 use std::time::Duration;
 
+use skein_model::cluster_view::ClusterView;
 use skein_model::code::ErrorCode;
-use skein_model::snapshot::Snapshot;
 use skein_routing::routing::{AttemptTarget, Routing};
 use tokio::time::{Instant, sleep};
 
@@ -26,7 +26,7 @@ type AttemptArguments<'r, 'c> =
 pub(crate) async fn attempt(
     limit: Duration,
     state: &ProxyState,
-    snapshot: &Snapshot,
+    cluster_view: &ClusterView,
     (request, target, routing, trace): AttemptArguments<'_, '_>,
     now: std::time::Instant,
 ) -> Outcome {
@@ -34,7 +34,7 @@ pub(crate) async fn attempt(
     let sending = async {
         match target.machine.node == state.config.node {
             true => request.send_local(state, target, routing, trace, now).await,
-            false => request.send_remote(state, snapshot, target, routing, trace).await,
+            false => request.send_remote(state, cluster_view, target, routing, trace).await,
         }
     };
     tokio::select! {

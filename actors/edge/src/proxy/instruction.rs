@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use http::header::{CONTENT_ENCODING, CONTENT_TYPE, HeaderMap, HeaderValue};
 use skein_clock as clock;
-use skein_model::snapshot::{AppView, MachineView, Snapshot};
+use skein_model::cluster_view::{AppView, ClusterView, MachineView};
 use skein_routing::replay;
 use skein_routing::replay::cache::cache_fields::CacheFields;
 use skein_routing::replay::{Form, MAX_INSTRUCTION};
@@ -41,9 +41,9 @@ pub(crate) async fn follow(
     let text = read_text(form, response).await;
     let instruction = Instruction { form, text, cache, source, max_path: state.config.max_target };
     // Use the current cluster view: the Machine may have held the request for a long time.
-    let snapshot = state.reader.load();
+    let cluster_view = state.reader.load();
     let estimates = state.estimates.load();
-    routing.on_instruction(&instruction, &state.routing_inputs(&snapshot, &estimates, clock::now()));
+    routing.on_instruction(&instruction, &state.routing_inputs(&cluster_view, &estimates, clock::now()));
 }
 
 async fn read_text(form: Form, response: Box<MachineResponse>) -> Result<Vec<u8>, RoutingError> {
@@ -78,7 +78,7 @@ async fn read_json(source: &mut ResponseSource) -> Result<Vec<u8>, RoutingError>
 /// Reads the rest of the client's body, since a replay sends the whole body, and passes the result to the routing.
 pub(crate) async fn read_client_body(
     state: &ProxyState,
-    snapshot: &Snapshot,
+    cluster_view: &ClusterView,
     request: &mut ProxiedRequest<'_>,
     routing: &mut Routing<ProxyState>,
 ) {
@@ -98,7 +98,7 @@ pub(crate) async fn read_client_body(
     let port = addresses.public.port();
     let client = Client { headers, body: body_result, unix_us: clock::unix_us() };
     let key = |app: &AppView| replay_cache::key_for_app(app, port, target, headers);
-    routing.on_body(client, key, &state.routing_inputs(snapshot, &state.estimates.load(), clock::now()));
+    routing.on_body(client, key, &state.routing_inputs(cluster_view, &state.estimates.load(), clock::now()));
 }
 
 /// Receives and keeps the rest of a body. The error names the limit that prevents this.

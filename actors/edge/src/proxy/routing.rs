@@ -8,9 +8,9 @@ use http::StatusCode;
 use skein_clock as clock;
 use skein_entropy::Entropy;
 use skein_model::attr;
+use skein_model::cluster_view::ClusterView;
 use skein_model::code::ErrorCode;
 use skein_model::machine::{HttpOptions, MachineConfig};
-use skein_model::snapshot::Snapshot;
 use skein_model::wire::RefuseReason;
 use skein_routing::replay::Form;
 use skein_routing::retry::Failure;
@@ -50,7 +50,7 @@ fn options(config: Option<&Arc<MachineConfig>>, service: usize, port: u16) -> Op
 /// The proxy's own response, if no Machine responds.
 pub(crate) async fn route(
     state: &ProxyState,
-    mut snapshot: Arc<Snapshot>,
+    mut cluster_view: Arc<ClusterView>,
     request: &mut ProxiedRequest<'_>,
     (routing, trace): (&mut Routing<ProxyState>, &Trace),
     started: Instant,
@@ -58,12 +58,12 @@ pub(crate) async fn route(
 ) -> Result<(Box<MachineResponse>, RespondingService), Reply> {
     let mut now = started;
     loop {
-        let step = decide(state, &snapshot, routing, trace, now, rng);
+        let step = decide(state, &cluster_view, routing, trace, now, rng);
         match step {
             Step::Attempt(target) => {
                 let mut in_flight =
-                    state.estimates.record_sent(&target.machine, &snapshot, clock::monotonic_ms_at(now));
-                let outcome = attempt(state, &snapshot, request, &target, routing, trace, now).await;
+                    state.estimates.record_sent(&target.machine, &cluster_view, clock::monotonic_ms_at(now));
+                let outcome = attempt(state, &cluster_view, request, &target, routing, trace, now).await;
                 let sent_at = std::mem::replace(&mut now, clock::now());
                 let mut response = match outcome {
                     Outcome::Answered(response) => response,
@@ -72,14 +72,14 @@ pub(crate) async fn route(
                         let repeatable = request.repeatable();
                         note_failure(
                             state,
-                            &snapshot,
+                            &cluster_view,
                             &target,
                             failed,
                             repeatable,
                             (routing, in_flight),
                             now,
                         );
-                        snapshot = state.reader.load();
+                        cluster_view = state.reader.load();
                         continue;
                     }
                 };
@@ -94,7 +94,7 @@ pub(crate) async fn route(
                     .filter(|form| !is_upgraded || *form == Form::Header);
                 let Some(form) = form else {
                     if request.retries_with_weak_tags(response.head.status) {
-                        snapshot = state.reader.load();
+                        cluster_view = state.reader.load();
                         continue;
                     }
                     routing.on_answer();
@@ -108,22 +108,22 @@ pub(crate) async fn route(
                 Box::pin(instruction::follow(state, (form, response), &target.machine, routing)).await;
             }
             Step::Wait(wait) => {
-                Box::pin(waiting::wait(state, wait, &snapshot, routing, trace)).await;
+                Box::pin(waiting::wait(state, wait, &cluster_view, routing, trace)).await;
             }
             Step::ReadBody => {
-                Box::pin(instruction::read_client_body(state, &snapshot, request, routing)).await;
+                Box::pin(instruction::read_client_body(state, &cluster_view, request, routing)).await;
             }
             Step::Fail(RoutingError { code, why, .. }) => return Err(Reply::Code(code, why)),
         }
         now = clock::now();
-        snapshot = state.reader.load();
+        cluster_view = state.reader.load();
     }
 }
 
 /// Sends the request to a Machine.
 async fn attempt(
     state: &ProxyState,
-    snapshot: &Snapshot,
+    cluster_view: &ClusterView,
     request: &mut ProxiedRequest<'_>,
     target: &AttemptTarget,
     routing: &mut Routing<ProxyState>,
@@ -137,10 +137,10 @@ async fn attempt(
             request.send_local(state, target, routing, trace, now).await
         }
         // Boxed: these futures are large, and most requests stay on their node.
-        None => Box::pin(request.send_remote(state, snapshot, target, routing, trace)).await,
+        None => Box::pin(request.send_remote(state, cluster_view, target, routing, trace)).await,
         Some(idle) => {
             let arguments = (request, target, routing, trace);
-            Box::pin(idle_timeout::attempt(idle, state, snapshot, arguments, now)).await
+            Box::pin(idle_timeout::attempt(idle, state, cluster_view, arguments, now)).await
         }
     }
 }
@@ -148,7 +148,7 @@ async fn attempt(
 /// Records a failed attempt in the Machine's estimate and in the routing, before the next decision.
 pub(crate) fn note_failure(
     state: &ProxyState,
-    snapshot: &Snapshot,
+    cluster_view: &ClusterView,
     target: &AttemptTarget,
     failed: Failed,
     repeatable: Repeatable,
@@ -170,20 +170,20 @@ pub(crate) fn note_failure(
         target,
         failed,
         repeatable,
-        &state.routing_inputs(snapshot, &state.estimates.load(), now),
+        &state.routing_inputs(cluster_view, &state.estimates.load(), now),
     );
 }
 
 /// Decides the next step, and records the decision in the trace.
 pub(crate) fn decide(
     state: &ProxyState,
-    snapshot: &Snapshot,
+    cluster_view: &ClusterView,
     routing: &mut Routing<ProxyState>,
     trace: &Trace,
     now: Instant,
     rng: &mut Entropy,
 ) -> Step {
-    let step = routing.next(&state.routing_inputs(snapshot, &state.estimates.load(), now), rng);
+    let step = routing.next(&state.routing_inputs(cluster_view, &state.estimates.load(), now), rng);
     if !trace.is_sampled() {
         return step;
     }
@@ -194,7 +194,7 @@ pub(crate) fn decide(
         Step::ReadBody => return step,
     };
     let span = trace.route();
-    span.set(attr::SNAPSHOT_VERSION, || i64::try_from(snapshot.version).unwrap_or(i64::MAX));
+    span.set(attr::CLUSTER_VIEW_VERSION, || i64::try_from(cluster_view.version).unwrap_or(i64::MAX));
     if let Some(of) = routing.cached_replay_scope() {
         span.set(attr::REPLAY_CACHE_OF, || of.to_owned());
     }
@@ -209,7 +209,7 @@ pub(crate) fn decide(
         return step;
     }
     if let Step::Attempt(target) = &step {
-        span.set_app(&snapshot.registry, target.app);
+        span.set_app(&cluster_view.cluster_store, target.app);
     }
     if let Some(decided) = routing.steps().last_decision() {
         span.set(attr::ROUTE_CANDIDATES, || i64::from(decided.candidates));

@@ -11,13 +11,13 @@ use arc_swap::ArcSwap;
 use http::HeaderValue;
 use skein_clock as clock;
 use skein_cluster::backhaul::{Backhaul, Peers};
-use skein_cluster::{LocalReader, SnapshotReader};
+use skein_cluster::{ClusterViewReader, LocalReader};
 use skein_entropy::Entropy;
+use skein_model::cluster_view::ClusterView;
 use skein_model::event::TraceKind;
 use skein_model::region::Regions;
 use skein_model::sampling::Sampler;
 use skein_model::sixpn::FlowAddresses;
-use skein_model::snapshot::Snapshot;
 use skein_model::{AppId, attr};
 use skein_routing::estimate::Estimates;
 use skein_routing::explain::{RequestRecord, RequestRecords};
@@ -44,7 +44,7 @@ const MAX_CHALLENGE_QUERIES: usize = 8;
 /// The state that all requests of an edge share.
 pub(crate) struct ProxyState {
     pub(crate) config: EdgeConfig,
-    pub(crate) reader: SnapshotReader,
+    pub(crate) reader: ClusterViewReader,
     pub(crate) worker: Worker,
     pub(crate) backhaul: Backhaul,
     pub(crate) peers: Arc<Peers>,
@@ -91,7 +91,7 @@ impl std::fmt::Debug for ProxyState {
 impl ProxyState {
     pub(crate) fn new(
         config: EdgeConfig,
-        reader: SnapshotReader,
+        reader: ClusterViewReader,
         local: LocalReader,
         backhaul: Backhaul,
         peers: Arc<Peers>,
@@ -139,12 +139,12 @@ impl ProxyState {
 
     pub(crate) fn routing_inputs<'w>(
         &'w self,
-        snapshot: &'w Snapshot,
+        cluster_view: &'w ClusterView,
         estimates: &'w Estimates,
         now: Instant,
     ) -> RoutingInputs<'w, Self> {
         RoutingInputs {
-            snapshot,
+            cluster_view,
             proximity: &*self.peers,
             regions: &self.regions,
             estimates,
@@ -167,7 +167,7 @@ impl ProxyState {
         let trace =
             Trace::begin_raw(name, kind, &self.raw_sampler, clock::unix_ms(), &mut Entropy::default());
         if trace.is_sampled() {
-            trace.set_app(&self.reader.load().registry, app);
+            trace.set_app(&self.reader.load().cluster_store, app);
             trace.set(attr::TRANSPORT, || name.to_lowercase());
             trace.set(attr::CLIENT, || addresses.from.ip().to_string());
             trace.set(attr::SERVER_ADDRESS, || addresses.to.ip().to_string());

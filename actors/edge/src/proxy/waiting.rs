@@ -3,7 +3,7 @@
 
 use skein_clock as clock;
 use skein_model::attr;
-use skein_model::snapshot::Snapshot;
+use skein_model::cluster_view::ClusterView;
 use skein_routing::routing::{Routing, Wait, WaitEnd};
 
 use crate::proxy::state::ProxyState;
@@ -13,13 +13,13 @@ use crate::shared::trace::Trace;
 pub(crate) async fn wait(
     state: &ProxyState,
     wait: Wait,
-    snapshot: &Snapshot,
+    cluster_view: &ClusterView,
     routing: &mut Routing<ProxyState>,
     trace: &Trace,
 ) {
-    let (until, or_snapshot_change) = match wait {
+    let (until, or_cluster_view_change) = match wait {
         Wait::Pause(pause) => return tokio::time::sleep(pause).await,
-        Wait::Turn { until, or_snapshot_change } => (until, or_snapshot_change),
+        Wait::Turn { until, or_cluster_view_change } => (until, or_cluster_view_change),
     };
     let span = trace.queue();
     if let Some(target) = routing.awaited_start() {
@@ -28,11 +28,11 @@ pub(crate) async fn wait(
     let Some(place) = routing.place() else { return };
     let mut versions = state.reader.watch();
     let change = async {
-        if !or_snapshot_change {
+        if !or_cluster_view_change {
             std::future::pending::<()>().await;
         }
         // The cluster view may have changed since the decision.
-        while *versions.borrow_and_update() == snapshot.version {
+        while *versions.borrow_and_update() == cluster_view.version {
             if versions.changed().await.is_err() {
                 std::future::pending::<()>().await;
             }
@@ -40,9 +40,9 @@ pub(crate) async fn wait(
     };
     let turn = tokio::time::timeout_at(until.into(), place.wait_for_turn(change)).await;
     let woken = if turn.is_ok() { WaitEnd::Turn } else { WaitEnd::TimedOut };
-    let snapshot = state.reader.load();
+    let cluster_view = state.reader.load();
     let estimates = state.estimates.load();
-    routing.on_wake(woken, &state.routing_inputs(&snapshot, &estimates, clock::now()));
+    routing.on_wake(woken, &state.routing_inputs(&cluster_view, &estimates, clock::now()));
     if let Some(code) = routing.ended_with() {
         span.fail(code.as_str());
     }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use arc_swap::{ArcSwap, Guard};
 use skein_clock as clock;
 use skein_model::MachineId;
-use skein_model::snapshot::{MachineView, Snapshot};
+use skein_model::cluster_view::{ClusterView, MachineView};
 use skein_routing::estimate::{AttemptEnd, Estimate, Estimates};
 
 /// The table size from which estimates of removed Machines are cleaned up.
@@ -21,8 +21,8 @@ impl SharedEstimates {
         self.0.load()
     }
 
-    /// The estimate of a Machine, which is created if necessary. `snapshot` tells which Machines still exist.
-    pub(crate) fn of(&self, machine: MachineId, snapshot: &Snapshot) -> Arc<Estimate> {
+    /// The estimate of a Machine, which is created if necessary. `cluster_view` tells which Machines still exist.
+    pub(crate) fn of(&self, machine: MachineId, cluster_view: &ClusterView) -> Arc<Estimate> {
         if let Some(known) = self.0.load().get(machine) {
             return Arc::clone(known);
         }
@@ -30,7 +30,7 @@ impl SharedEstimates {
         self.0.rcu(|estimates| {
             let mut estimates = Estimates::clone(estimates);
             if estimates.len() >= CLEANUP_SIZE && estimates.len().is_power_of_two() {
-                estimates.retain_known(|machine| snapshot.machine(machine).is_some());
+                estimates.retain_known(|machine| cluster_view.machine(machine).is_some());
             }
             found = Arc::clone(estimates.get_or_create(machine));
             estimates
@@ -38,8 +38,13 @@ impl SharedEstimates {
         found
     }
 
-    pub(crate) fn record_sent(&self, machine: &MachineView, snapshot: &Snapshot, now_ms: u64) -> InFlight {
-        let estimate = self.of(machine.record.id, snapshot);
+    pub(crate) fn record_sent(
+        &self,
+        machine: &MachineView,
+        cluster_view: &ClusterView,
+        now_ms: u64,
+    ) -> InFlight {
+        let estimate = self.of(machine.record.id, cluster_view);
         estimate.record_sent(machine.state_ms, now_ms);
         InFlight { estimate, sent_ms: now_ms, ended: AttemptEnd::Abandoned }
     }

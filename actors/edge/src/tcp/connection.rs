@@ -11,12 +11,12 @@ use skein_cluster::admission::AdmissionRequest;
 use skein_cluster::backhaul::{OpenError, raw_stream};
 use skein_cluster::metrics::MachineConnection;
 use skein_entropy::Entropy;
+use skein_model::cluster_view::ClusterView;
 use skein_model::code::ErrorCode;
 use skein_model::load::Permit;
 use skein_model::machine::{HttpOptions, MachineConfig};
 use skein_model::proxy_header::{ProxiedAddresses, Version};
 use skein_model::service::HandlerChain;
-use skein_model::snapshot::Snapshot;
 use skein_model::wire::{Frame, Preamble, Protocol, RefuseReason, Target};
 use skein_model::{AppId, proxy_header};
 use skein_routing::replay::client_selection::ClientSelection;
@@ -100,8 +100,8 @@ pub(crate) async fn serve(
 ) {
     // If no Machine accepts the connection, the client must not take its end for an empty response.
     client.set_reset_on_drop(true);
-    let mut snapshot = state.reader.load();
-    let Some(app) = snapshot.apps.get(&app).map(Arc::clone) else { return };
+    let mut cluster_view = state.reader.load();
+    let Some(app) = cluster_view.apps.get(&app).map(Arc::clone) else { return };
     let counters: Arc<AppCounters> = state.metrics.app(app.app.id);
     let _client = ClientConnection::new(&counters);
     let port = addresses.public.port();
@@ -109,17 +109,18 @@ pub(crate) async fn serve(
     let idle = options.and_then(HttpOptions::effective_idle_timeout);
     let mut now = clock::now();
     counters.retry_budget.record_request(clock::monotonic_ms_at(now));
-    let selection = hosts::with_address_region(ClientSelection::default(), &snapshot, addresses.public.ip());
+    let selection =
+        hosts::with_address_region(ClientSelection::default(), &cluster_view, addresses.public.ip());
     let mut routing = Routing::<ProxyState>::new(&app, port, selection, 0, now, state.timeouts());
     let mut rng = Entropy::default();
     let mut traced = TracedConnection::begin(state, &app, addresses, now);
     loop {
-        let step = decide(state, &snapshot, &mut routing, &traced.trace, now, &mut rng);
+        let step = decide(state, &cluster_view, &mut routing, &traced.trace, now, &mut rng);
         match step {
             Step::Attempt(target) => {
                 let mut in_flight =
-                    state.estimates.record_sent(&target.machine, &snapshot, clock::monotonic_ms_at(now));
-                let opened = open(state, &snapshot, &target, addresses, routing.answer_deadline()).await;
+                    state.estimates.record_sent(&target.machine, &cluster_view, clock::monotonic_ms_at(now));
+                let opened = open(state, &cluster_view, &target, addresses, routing.answer_deadline()).await;
                 let sent_at = std::mem::replace(&mut now, clock::now());
                 match opened {
                     Ok(Opened { load, machine, permit, suspended }) => {
@@ -136,7 +137,7 @@ pub(crate) async fn serve(
                         let repeatable = Repeatable { is_idempotent: true, is_replayable: true };
                         note_failure(
                             state,
-                            &snapshot,
+                            &cluster_view,
                             &target,
                             failed,
                             repeatable,
@@ -146,7 +147,7 @@ pub(crate) async fn serve(
                     }
                 }
             }
-            Step::Wait(wait) => waiting::wait(state, wait, &snapshot, &mut routing, &traced.trace).await,
+            Step::Wait(wait) => waiting::wait(state, wait, &cluster_view, &mut routing, &traced.trace).await,
             // This step follows only from replay instructions, which need HTTP.
             Step::ReadBody => return,
             Step::Fail(RoutingError { code, why, .. }) => {
@@ -156,7 +157,7 @@ pub(crate) async fn serve(
                 return;
             }
         }
-        (now, snapshot) = (clock::now(), state.reader.load());
+        (now, cluster_view) = (clock::now(), state.reader.load());
     }
 }
 
@@ -174,14 +175,14 @@ struct Opened<'c> {
 /// Opens a connection to a Machine and sends the PROXY header, if there is one.
 async fn open<'c>(
     state: &'c ProxyState,
-    snapshot: &Snapshot,
+    cluster_view: &ClusterView,
     target: &AttemptTarget,
     addresses: ClientAddresses,
     deadline: Instant,
 ) -> Result<Opened<'c>, Failed> {
     let id = target.machine.record.id;
     if target.machine.node != state.config.node {
-        return open_remote(state, snapshot, target, addresses, deadline).await;
+        return open_remote(state, cluster_view, target, addresses, deadline).await;
     }
     let port = addresses.public.port();
     let admission_request = AdmissionRequest {
@@ -204,7 +205,7 @@ async fn open<'c>(
 
 async fn open_remote<'c>(
     state: &'c ProxyState,
-    snapshot: &Snapshot,
+    cluster_view: &ClusterView,
     target: &AttemptTarget,
     addresses: ClientAddresses,
     deadline: Instant,
@@ -261,7 +262,7 @@ async fn open_remote<'c>(
     };
     let may_abandon = || {
         let estimates = state.estimates.load();
-        target.try_abandon_silent_hop(true, &state.routing_inputs(snapshot, &estimates, clock::now()))
+        target.try_abandon_silent_hop(true, &state.routing_inputs(cluster_view, &estimates, clock::now()))
     };
     let abandoned = async {
         state.peers.until_suspect(node).await;
@@ -271,7 +272,7 @@ async fn open_remote<'c>(
     };
     // If gossip has received nothing from the next hop for seconds, over any path, the attempt fails once that node
     // is suspect, even without an alternative. Later attempts fail at once while it stays suspect.
-    let is_dead = snapshot.nodes.get(&node).is_some_and(|node| !node.alive);
+    let is_dead = cluster_view.nodes.get(&node).is_some_and(|node| !node.alive);
     let dead_and_suspect = async {
         match is_dead {
             true => state.peers.until_suspect(node).await,
@@ -281,7 +282,7 @@ async fn open_remote<'c>(
     let until = deadline.min(clock::now() + timeout * 2);
     let unreachable = |is_budget_charged| {
         let is_stale =
-            target.has_other_path(&state.routing_inputs(snapshot, &state.estimates.load(), clock::now()));
+            target.has_other_path(&state.routing_inputs(cluster_view, &state.estimates.load(), clock::now()));
         Failed { is_stale, is_budget_charged, ..Failed::new(Failure::Unreachable) }
     };
     let (sender, receiver, load) = tokio::select! {

@@ -3,10 +3,10 @@
 use std::time::Instant;
 
 use skein_clock as clock;
+use skein_model::cluster_view::AppView;
 use skein_model::code::ErrorCode;
 use skein_model::event::TraceKind;
 use skein_model::sixpn::FlowAddresses;
-use skein_model::snapshot::AppView;
 use skein_model::{RequestId, attr};
 use skein_routing::explain::{RequestOutcome, RequestRecord};
 use skein_routing::routing::Routing;

@@ -6,9 +6,9 @@ use std::time::Instant;
 
 use skein_clock as clock;
 use skein_entropy::Entropy;
+use skein_model::cluster_view::{AppView, ClusterView};
 use skein_model::code::ErrorCode;
 use skein_model::service::PublicPort;
-use skein_model::snapshot::{AppView, Snapshot};
 use skein_model::{AppId, MachineId, NodeNumber};
 use skein_routing::autostop::wake::StartTarget;
 use skein_routing::balance;
@@ -118,7 +118,7 @@ pub(super) type Choice = (Result<AttemptTarget, ErrorCode>, Steps);
 /// Chooses the Machine for a new flow to a UDP port of an app. `flows` holds the number of flows of each Machine.
 pub(super) fn choose(
     state: &ProxyState,
-    snapshot: &Snapshot,
+    cluster_view: &ClusterView,
     app: &AppView,
     port: u16,
     flows: &SharedEstimates,
@@ -131,7 +131,7 @@ pub(super) fn choose(
     let mut routing = Routing::<NoWaiting<'_>>::new(app, port, selection, replay_mark, now, state.timeouts());
     let shared = NoWaiting { demands: state.demands.as_ref(), needs_start: Cell::new(false) };
     let inputs = RoutingInputs {
-        snapshot,
+        cluster_view,
         proximity: &*state.peers,
         regions: &state.regions,
         estimates: &flows.load(),
@@ -164,17 +164,17 @@ fn is_full(target: &AttemptTarget, flows: &SharedEstimates) -> bool {
 /// Whether the Machine of a flow can still serve it.
 pub(super) fn is_usable(
     state: &ProxyState,
-    snapshot: &Snapshot,
+    cluster_view: &ClusterView,
     (app, machine, node): (AppId, MachineId, NodeNumber),
     port: u16,
     flows: &SharedEstimates,
 ) -> bool {
-    let Some(app) = snapshot.apps.get(&app) else { return false };
+    let Some(app) = cluster_view.apps.get(&app) else { return false };
     let constraint = Constraint { machine: Some(machine), ..Constraint::default() };
     let port = PublicPort::Udp(port);
     let estimates = flows.load();
     let now_ms = state.now_ms();
-    let verdicts = balance::verdicts(app, snapshot, port, &constraint, &*state.peers, &estimates, now_ms);
+    let verdicts = balance::verdicts(app, cluster_view, port, &constraint, &*state.peers, &estimates, now_ms);
     let is_leaving = node == state.config.node && state.worker.is_draining();
     !is_leaving && verdicts.iter().any(|(_, verdict)| verdict.as_ref().is_ok_and(|found| found.alive))
 }

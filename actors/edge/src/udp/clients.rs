@@ -12,12 +12,12 @@ use bytes::Bytes;
 use skein_clock as clock;
 use skein_cluster::backhaul::enlarge_buffers;
 use skein_model::attr;
+use skein_model::cluster_view::{AppView, ClusterView, MachineView};
 use skein_model::event::TraceKind;
 use skein_model::facts::OPERATIONS_LEVEL;
 use skein_model::id::{AppId, MachineId, RequestId};
 use skein_model::service::PublicPort;
 use skein_model::sixpn::FlowAddresses;
-use skein_model::snapshot::{AppView, MachineView, Snapshot};
 use skein_model::suspicion::Proximity as _;
 use skein_model::udp::{Direction, FLOW_METHOD, FlowKey, MAX_PAYLOAD, ServiceDatagram};
 use skein_routing::explain::{MAX_PATH, RequestOutcome, RequestRecord, bounded};
@@ -116,10 +116,10 @@ struct Assignment {
 }
 
 impl Assignment {
-    fn new(machine: Arc<MachineView>, snapshot: &Snapshot, now_ms: u64) -> Self {
+    fn new(machine: Arc<MachineView>, cluster_view: &ClusterView, now_ms: u64) -> Self {
         Self {
             machine,
-            version: snapshot.version,
+            version: cluster_view.version,
             chosen_ms: now_ms,
             share_ms: 0,
             activity: FlowActivity::default(),
@@ -128,8 +128,8 @@ impl Assignment {
     }
 }
 
-fn app_of(snapshot: &Snapshot, flow: FlowKey) -> Option<AppId> {
-    snapshot.registry.app_at(flow.public.ip(), PublicPort::Udp(flow.public.port()))
+fn app_of(cluster_view: &ClusterView, flow: FlowKey) -> Option<AppId> {
+    cluster_view.cluster_store.app_at(flow.public.ip(), PublicPort::Udp(flow.public.port()))
 }
 
 impl UdpServices {
@@ -208,23 +208,23 @@ impl UdpServices {
         now_ms: u64,
     ) {
         self.counters.count_received();
-        let snapshot = self.state.reader.load();
+        let cluster_view = self.state.reader.load();
         let send_by = |assignment: &mut Assignment| {
             assignment.activity.record_datagram(now_ms);
             self.update_load(assignment, now_ms);
-            self.share(assignment, &snapshot, flow, now_ms);
+            self.share(assignment, &cluster_view, flow, now_ms);
             (assignment.machine.record.id, assignment.machine.node)
         };
         let mut before = None;
         let mut current = None;
         if let Some(assignment) = flows.record_datagram(&flow, now_ms) {
             before = Some(assignment.machine.record.id);
-            current = self.is_current(assignment, &snapshot, flow, now_ms).then(|| send_by(assignment));
+            current = self.is_current(assignment, &cluster_view, flow, now_ms).then(|| send_by(assignment));
         }
         let target = current.or_else(|| {
             // Remove the flow first, so that it does not count towards the hard limit of its Machine.
             flows.remove(&flow);
-            let mut assignment = choices.choose(now_ms, || self.assign(&snapshot, flow, now_ms))?;
+            let mut assignment = choices.choose(now_ms, || self.assign(&cluster_view, flow, now_ms))?;
             let target = send_by(&mut assignment);
             if before.is_some_and(|before| before != target.0) {
                 self.counters.count_moved();
@@ -244,16 +244,18 @@ impl UdpServices {
     }
 
     /// Tells the nearest edges the Machine of a session, because anycast may bring its next datagram to one of them.
-    fn share(&self, assignment: &mut Assignment, snapshot: &Snapshot, flow: FlowKey, now_ms: u64) {
+    fn share(&self, assignment: &mut Assignment, cluster_view: &ClusterView, flow: FlowKey, now_ms: u64) {
         if now_ms < assignment.share_ms
             || !assignment.activity.is_session()
-            || snapshot.registry.level() < OPERATIONS_LEVEL
+            || cluster_view.cluster_store.level() < OPERATIONS_LEVEL
         {
             return;
         }
         assignment.share_ms = now_ms + SHARE_INTERVAL_MS;
-        let others =
-            snapshot.nodes.iter().filter(|(number, node)| node.alive && **number != self.state.config.node);
+        let others = cluster_view
+            .nodes
+            .iter()
+            .filter(|(number, node)| node.alive && **number != self.state.config.node);
         let mut others: Vec<_> = others.map(|(number, _)| (self.state.peers.rtt(*number), *number)).collect();
         others.sort_unstable();
         let direction = Direction::ToEdge;
@@ -267,12 +269,13 @@ impl UdpServices {
 
     /// Continues the session of another edge at its Machine, if that can still serve it.
     fn take_over(&self, flows: &mut Flows<Assignment>, flow: FlowKey, machine: MachineId, now_ms: u64) {
-        let snapshot = self.state.reader.load();
-        let app = app_of(&snapshot, flow);
-        let machine = snapshot.machine(machine).filter(|machine| Some(machine.record.app) == app);
+        let cluster_view = self.state.reader.load();
+        let app = app_of(&cluster_view, flow);
+        let machine = cluster_view.machine(machine).filter(|machine| Some(machine.record.app) == app);
         if let Some(machine) = machine.filter(|_| flows.peek(&flow).is_none()) {
             // No cluster view has this version, so the Machine is checked before the first datagram goes there.
-            let unchecked = Assignment { version: 0, ..Assignment::new(Arc::clone(machine), &snapshot, 0) };
+            let unchecked =
+                Assignment { version: 0, ..Assignment::new(Arc::clone(machine), &cluster_view, 0) };
             flows.insert(flow, unchecked, now_ms);
         }
     }
@@ -281,13 +284,14 @@ impl UdpServices {
     /// it begins at this Machine.
     fn on_response(&self, flows: &mut Flows<Assignment>, flow: FlowKey, machine: MachineId, now_ms: u64) {
         if flows.record_datagram(&flow, now_ms).is_none() {
-            let snapshot = self.state.reader.load();
-            let app = app_of(&snapshot, flow);
-            let Some(machine) = snapshot.machine(machine).filter(|machine| Some(machine.record.app) == app)
+            let cluster_view = self.state.reader.load();
+            let app = app_of(&cluster_view, flow);
+            let Some(machine) =
+                cluster_view.machine(machine).filter(|machine| Some(machine.record.app) == app)
             else {
                 return;
             };
-            flows.insert(flow, Assignment::new(Arc::clone(machine), &snapshot, now_ms), now_ms);
+            flows.insert(flow, Assignment::new(Arc::clone(machine), &cluster_view, now_ms), now_ms);
         }
         if let Some(assignment) = flows.record_response(&flow, now_ms) {
             assignment.activity.record_response(now_ms);
@@ -312,7 +316,7 @@ impl UdpServices {
     fn is_current(
         &self,
         assignment: &mut Assignment,
-        snapshot: &Snapshot,
+        cluster_view: &ClusterView,
         flow: FlowKey,
         now_ms: u64,
     ) -> bool {
@@ -322,25 +326,25 @@ impl UdpServices {
         if self.state.peers.suspect(assignment.machine.node) {
             return false;
         }
-        if assignment.version == snapshot.version {
+        if assignment.version == cluster_view.version {
             return true;
         }
         let MachineView { record, node, .. } = &*assignment.machine;
         let target = (record.app, record.id, *node);
-        let is_usable = app_of(snapshot, flow) == Some(record.app)
-            && choice::is_usable(&self.state, snapshot, target, flow.public.port(), &self.estimates);
+        let is_usable = app_of(cluster_view, flow) == Some(record.app)
+            && choice::is_usable(&self.state, cluster_view, target, flow.public.port(), &self.estimates);
         if is_usable {
-            assignment.version = snapshot.version;
+            assignment.version = cluster_view.version;
         }
         is_usable
     }
 
     /// Chooses the Machine of a flow; `None` if no Machine can serve it.
-    fn assign(&self, snapshot: &Arc<Snapshot>, flow: FlowKey, now_ms: u64) -> Option<Assignment> {
-        let app = app_of(snapshot, flow)?;
-        let app = snapshot.apps.get(&app)?;
-        let choice = choice::choose(&self.state, snapshot, app, flow.public.port(), &self.estimates);
-        Some(Assignment::new(self.record(app, flow, choice)?.machine, snapshot, now_ms))
+    fn assign(&self, cluster_view: &Arc<ClusterView>, flow: FlowKey, now_ms: u64) -> Option<Assignment> {
+        let app = app_of(cluster_view, flow)?;
+        let app = cluster_view.apps.get(&app)?;
+        let choice = choice::choose(&self.state, cluster_view, app, flow.public.port(), &self.estimates);
+        Some(Assignment::new(self.record(app, flow, choice)?.machine, cluster_view, now_ms))
     }
 
     /// Records the choice for `skein explain` and as a span, and returns the chosen Machine.

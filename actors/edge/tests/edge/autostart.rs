@@ -95,17 +95,21 @@ impl AutostartCluster {
             StartMessage::Demand { edge, decider, port, demand } => {
                 let now = clock::now();
                 self.starter.report_demand(now, edge, port, demand);
-                let snapshot = self.cluster.snapshot(0);
-                let app = &snapshot.apps[&port.0];
-                let rank = deciders(app, port.2, snapshot).iter().position(|node| *node == decider);
+                let cluster_view = self.cluster.cluster_view(0);
+                let app = &cluster_view.apps[&port.0];
+                let rank = deciders(app, port.2, cluster_view).iter().position(|node| *node == decider);
                 assert!(
                     rank.is_some_and(|rank| rank == 0 || self.is_overloaded),
                     "{decider} does not decide"
                 );
-                self.starter.take_due_starts(now, port, snapshot).iter().map(|machine| machine.id).collect()
+                self.starter
+                    .take_due_starts(now, port, cluster_view)
+                    .iter()
+                    .map(|machine| machine.id)
+                    .collect()
             }
             StartMessage::Start { owner, machine } => {
-                assert_eq!(self.cluster.snapshot(0).machine(machine).unwrap().node, owner);
+                assert_eq!(self.cluster.cluster_view(0).machine(machine).unwrap().node, owner);
                 // The edge repeats the request while the Machine starts.
                 if self.starts.contains_key(&machine) { Vec::new() } else { vec![machine] }
             }

@@ -12,9 +12,10 @@ use skein_clock as clock;
 use skein_cluster::backhaul::{Backhaul, BackhaulConfig, FrameStream, Inbound, JoinPolicy, PeerRecord};
 use skein_cluster::identity::{Authority, DataKey, Identity};
 use skein_cluster::link::LinkTable;
-use skein_cluster::{LocalMachine, LocalPublisher, SnapshotPublisher, Upstream, local, published_snapshot};
+use skein_cluster::{ClusterViewPublisher, LocalMachine, LocalPublisher, Upstream, local, published_view};
 use skein_edge::{Edge, EdgeConfig};
 use skein_model::age::Confirmed;
+use skein_model::cluster_view::{Changes, ClusterView, NodeFacts, fold};
 use skein_model::facts::{AddressKind, Challenge, Command, Facts, Outcome, Proposal, Scope, Settings, Token};
 use skein_model::fault::LinkRule;
 use skein_model::key::NodeRecord;
@@ -23,7 +24,6 @@ use skein_model::machine::{MachineConfig, MachineState};
 use skein_model::record::MachineRecord;
 use skein_model::region::Regions;
 use skein_model::sampling::Sampling;
-use skein_model::snapshot::{Changes, NodeFacts, Snapshot, fold};
 use skein_model::wire::{JoinRefusal, JoinReply, JoinRequest, Preamble, Query};
 use skein_model::{AppId, ConfigHash, MachineId, NodeNumber, OrgId, RegionCode, TokenId, codec};
 use skein_testing as testing;
@@ -54,9 +54,9 @@ pub struct Node {
     pub edge: Edge,
     pub backhaul: Backhaul,
     pub links: LinkTable,
-    publisher: SnapshotPublisher,
+    publisher: ClusterViewPublisher,
     local: LocalPublisher,
-    snapshot: Snapshot,
+    cluster_view: ClusterView,
     address: SocketAddr,
     pub alive: bool,
 }
@@ -64,7 +64,7 @@ pub struct Node {
 /// All nodes, the cluster store's state, and all Machines.
 pub struct TestCluster {
     pub nodes: Vec<Node>,
-    registry: Facts,
+    cluster_store: Facts,
     machines: BTreeMap<MachineId, Machine>,
     version: u64,
     /// The ACME challenges that every node returns when another node asks for them.
@@ -149,7 +149,7 @@ impl TestCluster {
             let backhaul = Backhaul::bind(config, identity, links.clone(), Arc::clone(&table)).unwrap();
             let addr = backhaul.local_addr();
             peers.insert(number, PeerRecord { name: name.clone(), addr, region, key_hash });
-            let (publisher, reader) = published_snapshot::channel(Snapshot::default());
+            let (publisher, reader) = published_view::channel(ClusterView::default());
             let (local, local_reader) = local::channel();
             let mut config = EdgeConfig::new(number, name, region);
             config.sampling = Sampling { per_second: 0, ratio: 0.0, follows_client: true };
@@ -158,7 +158,7 @@ impl TestCluster {
             let edge = Edge::new(config, reader, local_reader, backhaul.clone(), peers, Arc::clone(&table));
             let serving = Arc::new(NodeService(edge.clone(), Arc::clone(&ordered_challenges)));
             backhaul.serve(Arc::clone(&serving) as Arc<dyn Inbound>, serving);
-            let snapshot = Snapshot::default();
+            let cluster_view = ClusterView::default();
             nodes.push(Node {
                 number,
                 region,
@@ -167,7 +167,7 @@ impl TestCluster {
                 links,
                 publisher,
                 local,
-                snapshot,
+                cluster_view,
                 address: addr,
                 alive: true,
             });
@@ -186,7 +186,7 @@ impl TestCluster {
         }
         let mut cluster = Self {
             nodes,
-            registry: Facts::default(),
+            cluster_store: Facts::default(),
             machines: BTreeMap::new(),
             version: 0,
             ordered_challenges,
@@ -220,7 +220,7 @@ impl TestCluster {
     pub fn apply(&mut self, command: Command) -> Outcome {
         self.version += 1;
         let proposal = Proposal { request: Ulid(u128::from(self.version)), now_ms: 0, command };
-        self.registry.apply(&proposal).0.unwrap()
+        self.cluster_store.apply(&proposal).0.unwrap()
     }
 
     /// Creates an app with a shared address, in the organization `personal` (1) or `other` (2).
@@ -376,18 +376,18 @@ impl TestCluster {
         for node in &mut self.nodes {
             let changes = Changes {
                 now_ms: clock::monotonic_ms(),
-                registry: Some((self.version, Arc::new(self.registry.clone()))),
+                cluster_store: Some((self.version, Arc::new(self.cluster_store.clone()))),
                 nodes: all.clone(),
                 configs: configs.clone(),
             };
-            node.snapshot = fold(&node.snapshot, changes);
-            node.publisher.publish(node.snapshot.clone());
+            node.cluster_view = fold(&node.cluster_view, changes);
+            node.publisher.publish(node.cluster_view.clone());
         }
     }
 
     /// The cluster state as seen by the node with this index.
-    pub fn snapshot(&self, node: usize) -> &Snapshot {
-        &self.nodes[node].snapshot
+    pub fn cluster_view(&self, node: usize) -> &ClusterView {
+        &self.nodes[node].cluster_view
     }
 
     /// The local address where a node accepts connections for the shared address.

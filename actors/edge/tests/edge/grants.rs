@@ -244,7 +244,7 @@ async fn replay_target_needs_no_address_and_is_matched_by_the_inbound_port() {
     cluster.machine(0, id, on_8081.address, &service_on(8081));
     cluster.machine(0, id, on_443.address, &service_on(443));
     cluster.publish();
-    assert!(cluster.snapshot(0).registry.addresses_of(id).is_empty());
+    assert!(cluster.cluster_view(0).cluster_store.addresses_of(id).is_empty());
     for (port, answer) in [(80, "80"), (8081, "8081")] {
         let edge = cluster.map_shared(0, port).await;
         for _ in 0..4 {

@@ -164,7 +164,7 @@ async fn stream_that_waits_for_a_response_is_replayed() {
     })
     .await;
     let (mut cluster, edge) = cluster(0, near.address, H2C).await;
-    let app = *cluster.snapshot(0).apps.keys().next().unwrap();
+    let app = *cluster.cluster_view(0).apps.keys().next().unwrap();
     cluster.machine(1, app, far.address, H2C);
     cluster.publish();
     let (mut sender, _tasks) = connect(edge).await;

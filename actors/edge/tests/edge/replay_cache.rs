@@ -228,7 +228,7 @@ async fn cache_entries_are_per_host_and_the_longest_path_pattern_wins() {
         cacheable_replay("app=target", pattern, "60")
     })
     .await;
-    let app = apps.cluster.snapshot(0).app_by_name("hello").unwrap().app.id;
+    let app = apps.cluster.cluster_view(0).app_by_name("hello").unwrap().app.id;
     let address = apps.cluster.dedicated(app);
     apps.cluster.publish();
     let edge = apps.cluster.map(0, address, 80).await;

@@ -157,8 +157,10 @@ async fn certificate_replacement_interrupts_no_connection_or_handshake() {
 async fn rsa_certificate_is_served_over_tls_1_3_only() {
     let mut setup = ImportSetup::new().await;
     let edge = setup.edge().await;
-    let folder = concat!(env!("CARGO_MANIFEST_DIR"), "/../../cluster/src/certificates/import/testdata/rsa");
-    let [pem, key] = ["pem", "key"].map(|kind| std::fs::read_to_string(format!("{folder}.{kind}")).unwrap());
+    let directory =
+        concat!(env!("CARGO_MANIFEST_DIR"), "/../../cluster/src/certificates/import/testdata/rsa");
+    let [pem, key] =
+        ["pem", "key"].map(|kind| std::fs::read_to_string(format!("{directory}.{kind}")).unwrap());
     let host = "rsa.example.org".parse().unwrap();
     let certificate = import(&host, &pem, &key, &DataKey::from_bytes(KEY), clock::unix_ms()).unwrap();
     let root = CertificateDer::from(certificate.chain[0].clone());
@@ -180,7 +182,7 @@ async fn expiring_certificate_is_in_the_metrics_and_an_unreadable_key_is_pt06() 
     let metrics = |setup: &ImportSetup| setup.cluster.nodes[0].edge.metrics().text();
     let none_expiring = "skein_certificates_expiring{region=\"iad\",host=\"iad-1\"} 0\n";
     assert!(metrics(&setup).contains(none_expiring));
-    let certificate = setup.cluster.snapshot(0).registry.certificates().next().unwrap().clone();
+    let certificate = setup.cluster.cluster_view(0).cluster_store.certificates().next().unwrap().clone();
     let soon = clock::unix_ms() + 24 * 3600 * 1000;
     setup.store_certificate(0, Certificate { not_after_ms: soon, ..Certificate::clone(&certificate) });
     let text = metrics(&setup);

@@ -30,13 +30,13 @@ impl Ignore {
     }
 
     /// The same patterns for a directory below, followed by that directory's `own`.
-    pub fn below(mut self, folder: &Path, own: Self) -> Self {
+    pub fn below(mut self, directory: &Path, own: Self) -> Self {
         let escaped = |name: &Vec<char>| name.iter().flat_map(|c| ['\\', *c]).collect::<Vec<char>>();
         for mut pattern in own.patterns {
-            pattern.segments.splice(..0, names(folder).iter().map(escaped));
+            pattern.segments.splice(..0, names(directory).iter().map(escaped));
             self.patterns.push(pattern);
         }
-        Self { base: folder.to_owned(), ..self }
+        Self { base: directory.to_owned(), ..self }
     }
 
     /// The last pattern decides that matches the path or a directory above it.
@@ -47,8 +47,8 @@ impl Ignore {
     }
 
     /// Whether an exception can include something in a directory that is left out.
-    pub(super) fn may_include_below(&self, folder: &Path) -> bool {
-        let names = names(&self.base.join(folder));
+    pub(super) fn may_include_below(&self, directory: &Path) -> bool {
+        let names = names(&self.base.join(directory));
         self.patterns.iter().any(|pattern| pattern.is_exception && pattern.reach(&names).may_match_below)
     }
 }
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn folder_below_has_the_patterns_of_the_context_and_its_own() {
+    fn directory_below_has_the_patterns_of_the_context_and_its_own() {
         let ignore =
             Ignore::parse("**/.env\nweb[[]1]/key\nlog").below("web[1]".as_ref(), Ignore::parse("*.tmp"));
         let excluded = [".env", "key", "a.tmp", "log", "app.js"].map(|path| ignore.excludes(path.as_ref()));

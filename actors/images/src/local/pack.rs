@@ -11,22 +11,26 @@ use tar::{EntryType, Header};
 
 use super::{Ignore, LocalError, LocalImage, Temporary, at};
 use crate::blobs::measure;
-use crate::limits::{MAX_ENTRIES, MAX_FOLDER_BYTES, MAX_UNPACKED_BYTES};
-use crate::manifest::{FOLDER_LABEL, own_architecture};
+use crate::limits::{MAX_DIRECTORY_BYTES, MAX_ENTRIES, MAX_UNPACKED_BYTES};
+use crate::manifest::{DIRECTORY_LABEL, own_architecture};
 
 /// The name of a Dockerfile that is ignored, or is outside of the context.
 const ADDED_DOCKERFILE: &str = ".skein.Dockerfile";
-const DEPENDENCY_FOLDERS: [&str; 6] = [".venv", "_build", "deps", "node_modules", "vendor", "venv"];
+const DEPENDENCY_DIRECTORIES: [&str; 6] = [".venv", "_build", "deps", "node_modules", "vendor", "venv"];
 
 impl LocalImage {
     /// `on_file` gets the path of each of the app's own files, without those of its dependencies.
     ///
     /// # Errors
     /// When a file can't be read, or the directory exceeds a limit. That is found before anything is packed.
-    pub fn pack(folder: &Path, ignore: &Ignore, mut on_file: impl FnMut(&Path)) -> Result<Self, LocalError> {
+    pub fn pack(
+        directory: &Path,
+        ignore: &Ignore,
+        mut on_file: impl FnMut(&Path),
+    ) -> Result<Self, LocalError> {
         let mut groups: BTreeMap<Option<&str>, Vec<(PathBuf, Metadata)>> = BTreeMap::new();
-        for (path, metadata) in list(folder, ignore, MAX_FOLDER_BYTES)? {
-            let group = DEPENDENCY_FOLDERS.into_iter().find(|name| path.starts_with(name));
+        for (path, metadata) in list(directory, ignore, MAX_DIRECTORY_BYTES)? {
+            let group = DEPENDENCY_DIRECTORIES.into_iter().find(|name| path.starts_with(name));
             if group.is_none() && metadata.is_file() {
                 on_file(&path);
             }
@@ -36,7 +40,8 @@ impl LocalImage {
         let mut layers = Vec::new();
         let mut plain_digests = Vec::new();
         for entries in groups.values() {
-            let layer = temporary.compressed(|to| write_archive(folder, entries, to)).map_err(at(folder))?;
+            let layer =
+                temporary.compressed(|to| write_archive(directory, entries, to)).map_err(at(directory))?;
             let plain =
                 layer.open().and_then(zstd::Decoder::new).and_then(measure).map_err(at(&layer.path))?;
             plain_digests.push(plain.digest);
@@ -45,7 +50,7 @@ impl LocalImage {
         let config = json!({
             "os": "linux",
             "architecture": own_architecture(),
-            "config": { "Labels": { FOLDER_LABEL: "1" } },
+            "config": { "Labels": { DIRECTORY_LABEL: "1" } },
             "rootfs": { "type": "layers", "diff_ids": plain_digests },
         });
         temporary.into_image(config.to_string().as_bytes(), layers)
@@ -57,16 +62,16 @@ impl LocalImage {
 /// # Errors
 /// When a file can't be read, or the directory exceeds a limit.
 pub fn write_context(
-    folder: &Path,
+    directory: &Path,
     ignore: &Ignore,
     dockerfile: &Path,
     to: &mut File,
 ) -> Result<PathBuf, LocalError> {
-    let entries = list(folder, ignore, MAX_UNPACKED_BYTES)?;
+    let entries = list(directory, ignore, MAX_UNPACKED_BYTES)?;
     let mut archive = tar::Builder::new(to as &mut dyn io::Write);
-    append_all(&mut archive, folder, &entries).map_err(at(folder))?;
+    append_all(&mut archive, directory, &entries).map_err(at(directory))?;
     let is_dockerfile =
-        |(path, metadata): &&(PathBuf, Metadata)| metadata.is_file() && folder.join(path) == dockerfile;
+        |(path, metadata): &&(PathBuf, Metadata)| metadata.is_file() && directory.join(path) == dockerfile;
     let name = match entries.iter().find(is_dockerfile) {
         Some((path, _)) => path.clone(),
         None => {
@@ -76,24 +81,24 @@ pub fn write_context(
             ADDED_DOCKERFILE.into()
         }
     };
-    archive.finish().map_err(at(folder))?;
+    archive.finish().map_err(at(directory))?;
     Ok(name)
 }
 
 /// The files, directories and links, sorted by their relative paths.
 fn list(top: &Path, ignore: &Ignore, max_bytes: u64) -> Result<Vec<(PathBuf, Metadata)>, LocalError> {
     let mut entries = Vec::new();
-    let mut folders = vec![PathBuf::new()];
+    let mut directories = vec![PathBuf::new()];
     let mut bytes = 0;
-    while let Some(folder) = folders.pop() {
-        let full = top.join(&folder);
+    while let Some(directory) = directories.pop() {
+        let full = top.join(&directory);
         for entry in fs::read_dir(&full).map_err(at(&full))? {
             let entry = entry.map_err(at(&full))?;
-            let path = folder.join(entry.file_name());
+            let path = directory.join(entry.file_name());
             let metadata = entry.metadata().map_err(at(&entry.path()))?;
             let is_excluded = ignore.excludes(&path);
             if metadata.is_dir() && (!is_excluded || ignore.may_include_below(&path)) {
-                folders.push(path.clone());
+                directories.push(path.clone());
             }
             if is_excluded || !(metadata.is_file() || metadata.is_dir() || metadata.is_symlink()) {
                 continue;
@@ -183,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn folder_of_five_gigabytes_is_refused_before_it_is_read() {
+    fn directory_of_five_gigabytes_is_refused_before_it_is_read() {
         let dir = tempfile::tempdir().unwrap();
         File::create(dir.path().join("dump.sql")).unwrap().set_len(5_000_000_000).unwrap();
         let error = LocalImage::pack(dir.path(), &Ignore::parse(""), |_| ()).unwrap_err().to_string();

@@ -25,7 +25,7 @@ use crate::trees::Ownership;
 const WHITEOUT: &[u8] = b".wh.";
 const OPAQUE: &[u8] = b".wh..wh..opq";
 const CAPABILITY: &str = "security.capability";
-const FOLDER: OFlags = OFlags::DIRECTORY.union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
+const OPEN_DIRECTORY: OFlags = OFlags::DIRECTORY.union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
 
 type Entry<'a, 'r> = tar::Entry<'a, Box<dyn Read + 'r>>;
 
@@ -49,23 +49,23 @@ pub(super) struct Layer<'a> {
     root: &'a Root,
     ownership: Ownership,
     /// The depths of the directories that this layer has or passes, by inode. Whiteouts hide only what lower layers made.
-    own_folders: BTreeMap<u64, usize>,
+    own_directories: BTreeMap<u64, usize>,
     /// The other entries of this layer: the inode of the directory, and a hash of the name.
     own_files: BTreeSet<(u64, u64)>,
     /// The directories in which nothing of lower layers is left.
     cleared: BTreeSet<u64>,
     /// The directory of the last entry, which is usually that of the next one.
-    last_folder: Option<(PathBuf, Rc<File>)>,
+    last_directory: Option<(PathBuf, Rc<File>)>,
     buffer: Vec<u8>,
 }
 
 impl<'a> Layer<'a> {
     pub(super) fn new(root: &'a Root, ownership: Ownership) -> Result<Self, ImageError> {
-        let top = root.folder(Path::new("/"))?.metadata()?.ino();
-        let own_folders = BTreeMap::from([(top, 0)]);
+        let top = root.directory(Path::new("/"))?.metadata()?.ino();
+        let own_directories = BTreeMap::from([(top, 0)]);
         let buffer = vec![0; 256 << 10];
         let (own_files, cleared) = Default::default();
-        Ok(Self { root, ownership, own_folders, own_files, cleared, last_folder: None, buffer })
+        Ok(Self { root, ownership, own_directories, own_files, cleared, last_directory: None, buffer })
     }
 
     pub(super) fn apply(
@@ -116,57 +116,63 @@ impl<'a> Layer<'a> {
             return Ok(());
         }
         let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else {
-            return self.set_attributes(&self.root.folder(&path)?, entry);
+            return self.set_attributes(&self.root.directory(&path)?, entry);
         };
-        let folder = self.folder(parent)?;
+        let directory = self.directory(parent)?;
         if let Some(hidden) = name.as_bytes().strip_prefix(WHITEOUT) {
-            self.last_folder = None;
+            self.last_directory = None;
             return match hidden {
-                _ if name.as_bytes() == OPAQUE => Ok(self.clear(&folder)?),
+                _ if name.as_bytes() == OPAQUE => Ok(self.clear(&directory)?),
                 b"" | b"." | b".." => Err(invalid(format!("has the invalid whiteout {}", quoted(&path)))),
-                hidden => Ok(self.hide(&folder, OsStr::from_bytes(hidden))?),
+                hidden => Ok(self.hide(&directory, OsStr::from_bytes(hidden))?),
             };
         }
-        let existing = kind_of(&folder, name)?;
+        let existing = kind_of(&directory, name)?;
         let stays = kind.is_dir() && existing == Some(FileType::Directory);
         if let Some(existing) = existing.filter(|_| !stays) {
-            self.last_folder = None;
-            remove(&folder, name, existing)?;
+            self.last_directory = None;
+            remove(&directory, name, existing)?;
         }
         if kind.is_dir() {
             if !stays {
-                at::mkdirat(&folder, name, Mode::RWXU)?;
+                at::mkdirat(&directory, name, Mode::RWXU)?;
             }
-            let made = File::from(at::openat(&folder, name, FOLDER, Mode::empty())?);
+            let made = File::from(at::openat(&directory, name, OPEN_DIRECTORY, Mode::empty())?);
             self.mark(&made)?;
             return self.set_attributes(&made, entry);
         }
-        self.own_files.insert(file_key(&folder, name)?);
+        self.own_files.insert(file_key(&directory, name)?);
         match kind {
             EntryType::Regular | EntryType::Continuous | EntryType::GNUSparse => {
-                self.write_file(&folder, name, entry, budget)
+                self.write_file(&directory, name, entry, budget)
             }
             EntryType::Link => {
                 let target =
                     inside_root(Path::new(OsStr::from_bytes(&entry.link_name_bytes().unwrap_or_default())))?;
-                let from = self.root.folder(target.parent().unwrap_or(&target))?;
-                Ok(at::linkat(from, target.file_name().unwrap_or_default(), &folder, name, AtFlags::empty())?)
+                let from = self.root.directory(target.parent().unwrap_or(&target))?;
+                Ok(at::linkat(
+                    from,
+                    target.file_name().unwrap_or_default(),
+                    &directory,
+                    name,
+                    AtFlags::empty(),
+                )?)
             }
             EntryType::Symlink => {
-                at::symlinkat(&*entry.link_name_bytes().unwrap_or_default(), &folder, name)?;
+                at::symlinkat(&*entry.link_name_bytes().unwrap_or_default(), &directory, name)?;
                 let Owner { uid, gid } = self.owner(entry);
                 at::chownat(
-                    &folder,
+                    &directory,
                     name,
                     Some(Uid::from_raw(uid)),
                     Some(Gid::from_raw(gid)),
                     AtFlags::SYMLINK_NOFOLLOW,
                 )?;
-                Ok(at::utimensat(&folder, name, &times(entry), AtFlags::SYMLINK_NOFOLLOW)?)
+                Ok(at::utimensat(&directory, name, &times(entry), AtFlags::SYMLINK_NOFOLLOW)?)
             }
             EntryType::Fifo => {
-                at::mknodat(&folder, name, FileType::Fifo, Mode::RUSR, 0)?;
-                let pipe = at::openat(&folder, name, OFlags::NONBLOCK | OFlags::CLOEXEC, Mode::empty())?;
+                at::mknodat(&directory, name, FileType::Fifo, Mode::RUSR, 0)?;
+                let pipe = at::openat(&directory, name, OFlags::NONBLOCK | OFlags::CLOEXEC, Mode::empty())?;
                 self.set_attributes(&pipe.into(), entry)
             }
             _ if is_device => {
@@ -178,13 +184,13 @@ impl<'a> Layer<'a> {
 
     fn write_file(
         &mut self,
-        folder: &File,
+        directory: &File,
         name: &OsStr,
         entry: &mut Entry<'_, '_>,
         budget: &Budget<'_>,
     ) -> Result<(), Failure> {
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
-        let mut file = File::from(at::openat(folder, name, flags, Mode::RUSR | Mode::WUSR)?);
+        let mut file = File::from(at::openat(directory, name, flags, Mode::RUSR | Mode::WUSR)?);
         let mut left = entry.size();
         let is_sparse = entry.header().entry_type().is_gnu_sparse();
         while left > 0 {
@@ -234,57 +240,59 @@ impl<'a> Layer<'a> {
     }
 
     /// Opens or creates the directory of an entry.
-    fn folder(&mut self, path: &Path) -> Result<Rc<File>, Failure> {
-        if let Some((_, folder)) =
-            self.last_folder.as_ref().filter(|(last, _)| last.as_os_str() == path.as_os_str())
+    fn directory(&mut self, path: &Path) -> Result<Rc<File>, Failure> {
+        if let Some((_, directory)) =
+            self.last_directory.as_ref().filter(|(last, _)| last.as_os_str() == path.as_os_str())
         {
-            return Ok(Rc::clone(folder));
+            return Ok(Rc::clone(directory));
         }
-        let folder = Rc::new(self.root.create_folder(path, self.ownership.on_server(0, 0))?);
-        self.mark(&folder)?;
-        self.last_folder = Some((path.to_owned(), Rc::clone(&folder)));
-        Ok(folder)
+        let directory = Rc::new(self.root.create_directory(path, self.ownership.on_server(0, 0))?);
+        self.mark(&directory)?;
+        self.last_directory = Some((path.to_owned(), Rc::clone(&directory)));
+        Ok(directory)
     }
 
     /// Records a directory and those above it as this layer's own.
-    fn mark(&mut self, folder: &File) -> Result<(), Failure> {
+    fn mark(&mut self, directory: &File) -> Result<(), Failure> {
         let mut below = Vec::new();
-        let mut current = folder.try_clone()?;
+        let mut current = directory.try_clone()?;
         let depth = loop {
             let inode = current.metadata()?.ino();
-            if let Some(depth) = self.own_folders.get(&inode) {
+            if let Some(depth) = self.own_directories.get(&inode) {
                 break *depth;
             }
             below.push(inode);
-            current = at::openat(&current, "..", FOLDER, Mode::empty())?.into();
+            current = at::openat(&current, "..", OPEN_DIRECTORY, Mode::empty())?.into();
         };
         if depth + below.len() > MAX_DEPTH {
             return Err(too_deep());
         }
-        self.own_folders.extend(below.into_iter().rev().zip(depth + 1..));
+        self.own_directories.extend(below.into_iter().rev().zip(depth + 1..));
         Ok(())
     }
 
     /// Removes what lower layers have made at a name.
-    fn hide(&mut self, folder: &File, name: &OsStr) -> io::Result<()> {
-        match kind_of(folder, name)? {
+    fn hide(&mut self, directory: &File, name: &OsStr) -> io::Result<()> {
+        match kind_of(directory, name)? {
             Some(FileType::Directory) => {
-                let inner = File::from(at::openat(folder, name, FOLDER, Mode::empty())?);
-                match self.own_folders.contains_key(&inner.metadata()?.ino()) {
+                let inner = File::from(at::openat(directory, name, OPEN_DIRECTORY, Mode::empty())?);
+                match self.own_directories.contains_key(&inner.metadata()?.ino()) {
                     true => self.clear(&inner),
-                    false => remove(folder, name, FileType::Directory),
+                    false => remove(directory, name, FileType::Directory),
                 }
             }
-            Some(kind) if !self.own_files.contains(&file_key(folder, name)?) => remove(folder, name, kind),
+            Some(kind) if !self.own_files.contains(&file_key(directory, name)?) => {
+                remove(directory, name, kind)
+            }
             Some(_) | None => Ok(()),
         }
     }
 
     /// Removes what lower layers have made in a directory.
-    fn clear(&mut self, folder: &File) -> io::Result<()> {
-        if self.cleared.insert(folder.metadata()?.ino()) {
-            for entry in fs::read_dir(proc_path(folder))? {
-                self.hide(folder, &entry?.file_name())?;
+    fn clear(&mut self, directory: &File) -> io::Result<()> {
+        if self.cleared.insert(directory.metadata()?.ino()) {
+            for entry in fs::read_dir(proc_path(directory))? {
+                self.hide(directory, &entry?.file_name())?;
             }
         }
         Ok(())
@@ -308,27 +316,27 @@ fn quoted(path: &Path) -> String {
     format!("{:?}", path.to_string_lossy().chars().take(200).collect::<String>())
 }
 
-fn proc_path(folder: &File) -> PathBuf {
-    format!("/proc/self/fd/{}", folder.as_raw_fd()).into()
+fn proc_path(directory: &File) -> PathBuf {
+    format!("/proc/self/fd/{}", directory.as_raw_fd()).into()
 }
 
-fn kind_of(folder: &File, name: &OsStr) -> io::Result<Option<FileType>> {
-    match at::statat(folder, name, AtFlags::SYMLINK_NOFOLLOW) {
+fn kind_of(directory: &File, name: &OsStr) -> io::Result<Option<FileType>> {
+    match at::statat(directory, name, AtFlags::SYMLINK_NOFOLLOW) {
         Err(Errno::NOENT) => Ok(None),
         found => Ok(Some(FileType::from_raw_mode(found?.st_mode))),
     }
 }
 
-fn remove(folder: &File, name: &OsStr, kind: FileType) -> io::Result<()> {
+fn remove(directory: &File, name: &OsStr, kind: FileType) -> io::Result<()> {
     match kind == FileType::Directory {
-        true => folder_tree::remove(&proc_path(folder).join(name)),
-        false => Ok(at::unlinkat(folder, name, AtFlags::empty())?),
+        true => folder_tree::remove(&proc_path(directory).join(name)),
+        false => Ok(at::unlinkat(directory, name, AtFlags::empty())?),
     }
 }
 
-fn file_key(folder: &File, name: &OsStr) -> io::Result<(u64, u64)> {
+fn file_key(directory: &File, name: &OsStr) -> io::Result<(u64, u64)> {
     let hash = sha256(name.as_bytes()).first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes));
-    Ok((folder.metadata()?.ino(), hash))
+    Ok((directory.metadata()?.ino(), hash))
 }
 
 fn times(entry: &Entry<'_, '_>) -> Timestamps {

@@ -66,9 +66,9 @@ fn unpacked(layers: &[Vec<u8>]) -> Result<Vec<String>, ImageError> {
     result.map(|()| list(&root, ""))
 }
 
-fn list(folder: &Path, prefix: &str) -> Vec<String> {
+fn list(directory: &Path, prefix: &str) -> Vec<String> {
     let mut lines = Vec::new();
-    for entry in fs::read_dir(folder).unwrap().map(Result::unwrap) {
+    for entry in fs::read_dir(directory).unwrap().map(Result::unwrap) {
         let name = format!("{prefix}{}", entry.file_name().display());
         match fs::read_link(entry.path()) {
             Ok(target) => lines.push(format!("{name}->{}", target.display())),
@@ -98,7 +98,7 @@ fn whiteouts_hide_only_lower_layers_wherever_they_stand() {
 }
 
 #[test]
-fn files_folders_and_links_replace_each_other() {
+fn files_directories_and_links_replace_each_other() {
     let lower = archive(&["a/", "a/x=1", "b=1", "c->b", "run/", "var/run->/run", "same=1"]);
     let upper = archive(&["a=2", "b/", "b/x=2", "c=2", "var/run/pid=2", "hard=>same", "same=2"]);
     let expected = ["a=2", "b/x=2", "c=2", "hard=1", "run/pid=2", "same=2", "var/run->/run"];

@@ -1,6 +1,6 @@
 //! Changes the metadata of a configuration.
 
-use skein_model::machine::{EXTERNAL_KEY, FOLDER_KEY, MachineConfig, PATH_KEY, RELEASE_KEY, ROLE_KEY};
+use skein_model::machine::{DIRECTORY_KEY, EXTERNAL_KEY, MachineConfig, PATH_KEY, RELEASE_KEY, ROLE_KEY};
 
 use crate::config::privileged::USER_KEY;
 use crate::error::MachineError;
@@ -18,7 +18,7 @@ pub(super) fn change(
 ) -> Result<MachineConfig, MachineError> {
     let after = with_changes(config, changes)?;
     let differs = |key: &&str| after.metadata.get(*key) != config.metadata.get(*key);
-    if [USER_KEY, EXTERNAL_KEY, FOLDER_KEY, PATH_KEY, RELEASE_KEY, ROLE_KEY].iter().any(differs) {
+    if [USER_KEY, EXTERNAL_KEY, DIRECTORY_KEY, PATH_KEY, RELEASE_KEY, ROLE_KEY].iter().any(differs) {
         return Err(MachineError::Argument(
             "this key determines what the Machine runs; update the Machine to change it".into(),
         ));

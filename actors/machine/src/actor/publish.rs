@@ -59,7 +59,7 @@ impl LiveMachine {
         let config = &self.stored.config;
         if matches!(self.plan, Plan::Process { .. })
             && config.names_image()
-            && self.stored.privileged.folder.is_none()
+            && self.stored.privileged.directory.is_none()
         {
             let reason = format!(
                 "the command runs on the node's own files, not in {}; bring the image into the cluster first, or leave the \

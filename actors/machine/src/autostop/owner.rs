@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use skein_clock as clock;
-use skein_cluster::{LocalMachine, SnapshotReader};
+use skein_cluster::{ClusterViewReader, LocalMachine};
 use skein_model::MachineId;
 use skein_model::machine::MachineState;
 use skein_routing::autostop::stop::{MachineActivity, StopRefusal, check_stop};
@@ -67,7 +67,7 @@ struct ActivityTracker {
 #[derive(Debug, Clone)]
 pub struct LocalAutostop {
     machines: Machines,
-    reader: SnapshotReader,
+    reader: ClusterViewReader,
     interval: Duration,
     tracker: Arc<Mutex<ActivityTracker>>,
 }
@@ -75,7 +75,7 @@ pub struct LocalAutostop {
 impl LocalAutostop {
     /// A Machine that was started within `interval` is not stopped, nor is the last one of its group that was
     /// used within it.
-    pub fn new(machines: Machines, reader: SnapshotReader, interval: Duration) -> Self {
+    pub fn new(machines: Machines, reader: ClusterViewReader, interval: Duration) -> Self {
         Self { machines, reader, interval, tracker: Arc::default() }
     }
 
@@ -102,10 +102,11 @@ impl LocalAutostop {
         let now = clock::now();
         let local = self.machines.local(id).filter(|local| local.state == MachineState::Started);
         let local = local.ok_or(StopRefusal::NotRunning)?;
-        let snapshot = self.reader.load();
-        let app = snapshot.apps.get(&local.app).ok_or(StopRefusal::NotRunning)?;
+        let cluster_view = self.reader.load();
+        let app = cluster_view.apps.get(&local.app).ok_or(StopRefusal::NotRunning)?;
         let own = self.activity(&local, now);
-        let groups = stop::running(app, self.machines.region(), &snapshot, |machine| self.in_flight(machine));
+        let groups =
+            stop::running(app, self.machines.region(), &cluster_view, |machine| self.in_flight(machine));
         let running = groups.get(&local.config.process_group()).ok_or(StopRefusal::NotRunning)?;
         let action = check_stop(id, running, own)?.min(requested);
         tracing::info!(machine = %id, rest = ?action, "an idle Machine is stopped or suspended");

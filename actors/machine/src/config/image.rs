@@ -23,18 +23,18 @@ pub(crate) enum ImageUsers {
     /// The node has no range, so the image has only its own `USER`, which is this one on the server.
     Single(Option<RunAs>),
     /// A copy of the operator's directory on this host. It runs as the directory itself would, at the same path.
-    AsFolder(Option<RunAs>),
+    AsDirectory(Option<RunAs>),
 }
 
 impl ImageUsers {
     /// # Errors
     /// When the node can't start the processes as the user that they need.
     pub(crate) fn of(image: &PinnedImage, privileged: &Privileged) -> Result<Self, MachineError> {
-        if image.is_folder
+        if image.is_directory
             && !privileged.is_changed
-            && privileged.folder.as_ref().is_some_and(|folder| folder.is_dir())
+            && privileged.directory.as_ref().is_some_and(|directory| directory.is_dir())
         {
-            return privileged.run_as().map(Self::AsFolder);
+            return privileged.run_as().map(Self::AsDirectory);
         }
         if ids::range_count() > 0 {
             return Ok(Self::Range);
@@ -46,7 +46,7 @@ impl ImageUsers {
     pub(crate) fn rights(self) -> Option<RunAs> {
         match self {
             Self::Range => Some(NOBODY),
-            Self::Single(user) | Self::AsFolder(user) => user,
+            Self::Single(user) | Self::AsDirectory(user) => user,
         }
     }
 

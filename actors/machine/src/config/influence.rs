@@ -63,7 +63,7 @@ pub(crate) enum Influence {
     )]
     Volume(String),
     #[error("the organization's programs can write to {}; use a directory that they can't change", .0.display())]
-    Folder(PathBuf),
+    Directory(PathBuf),
     #[error("the version that created the Machine did not record who chose its command; deploy it again")]
     UnknownAuthor,
 }
@@ -86,8 +86,10 @@ impl Inputs<'_> {
             return None;
         }
         // First, because the owner of this directory determines the user.
-        if let Some(folder) = privileged.folder.as_ref().filter(|folder| access(folder, 0) != Access::None) {
-            return Some(Influence::Folder(folder.clone()));
+        if let Some(directory) =
+            privileged.directory.as_ref().filter(|directory| access(directory, 0) != Access::None)
+        {
+            return Some(Influence::Directory(directory.clone()));
         }
         if !privileged.run_as().is_ok_and(has_more_rights) {
             return None;
@@ -99,14 +101,14 @@ impl Inputs<'_> {
         if privileged.has_unknown_author && user_namespace::can_run_as_nobody() {
             return Some(Influence::UnknownAuthor);
         }
-        self.written_volume().or_else(|| self.writable_folder())
+        self.written_volume().or_else(|| self.writable_directory())
     }
 
     /// A volume belongs to the user of its last process, and its snapshots and copies keep that owner.
     fn written_volume(&self) -> Option<Influence> {
         let is_nobodys = |volume: &&String| {
             fs::metadata(self.volumes.join(volume))
-                .is_ok_and(|folder| folder.uid() == NOBODY.uid || ALL_IDS.contains(&folder.uid()))
+                .is_ok_and(|directory| directory.uid() == NOBODY.uid || ALL_IDS.contains(&directory.uid()))
         };
         let mut volumes = self.config.mounts.iter().map(|mount| &mount.volume);
         volumes
@@ -117,13 +119,14 @@ impl Inputs<'_> {
     }
 
     /// The working directory or a directory of the `PATH`, from which the process loads programs.
-    fn writable_folder(&self) -> Option<Influence> {
+    fn writable_directory(&self) -> Option<Influence> {
         let path = self.privileged.path.iter().flat_map(|path| path.split(':')).map(Path::new);
-        let mut folders =
-            path.filter(|folder| folder.is_absolute()).chain([self.privileged.working_dir(self.usual_dir)]);
-        folders
-            .find(|folder| access(folder, 0) == Access::Write)
-            .map(|folder| Influence::Folder(folder.to_owned()))
+        let mut directories = path
+            .filter(|directory| directory.is_absolute())
+            .chain([self.privileged.working_dir(self.usual_dir)]);
+        directories
+            .find(|directory| access(directory, 0) == Access::Write)
+            .map(|directory| Influence::Directory(directory.to_owned()))
     }
 }
 
@@ -138,12 +141,12 @@ enum Access {
 }
 
 /// Checks each component of an absolute path. `links` is the number of links that have led to it.
-fn access(folder: &Path, links: usize) -> Access {
+fn access(directory: &Path, links: usize) -> Access {
     // In a user namespace, the files of all users without a mapping appear as those of `nobody`.
     let knows_owners = nix::unistd::geteuid().is_root();
     let mut path = PathBuf::new();
     let mut is_public = false;
-    for name in folder {
+    for name in directory {
         let parent = path.clone();
         path.push(name);
         let Ok(entry) = fs::symlink_metadata(&path) else {
@@ -217,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn folder_that_nobody_can_write_replace_or_create_is_found() {
+    fn directory_that_nobody_can_write_replace_or_create_is_found() {
         if !nix::unistd::geteuid().is_root() {
             return skein_testing::skipped("owners of directories", "not root");
         }
@@ -241,7 +244,7 @@ mod tests {
             ("tmp/planted", Access::Write),
             ("indirect", Access::Write),
         ] {
-            let chosen = Privileged { folder: Some(at(path)), ..Privileged::default() };
+            let chosen = Privileged { directory: Some(at(path)), ..Privileged::default() };
             assert_eq!(access(&at(path), 0), expected, "{path}");
             assert_eq!(
                 influence(&chosen, &tenant(), top.path()).is_some(),
@@ -251,6 +254,6 @@ mod tests {
         }
         let path = Some(format!("/usr/bin:{}", at("open").display()));
         let found = influence(&Privileged { path, ..own_user() }, &tenant(), top.path());
-        assert_eq!(found, Some(Influence::Folder(at("open"))));
+        assert_eq!(found, Some(Influence::Directory(at("open"))));
     }
 }

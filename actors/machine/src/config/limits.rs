@@ -108,7 +108,7 @@ mod tests {
         let config = |memory_mb: u32, has_image: bool| {
             let mut config: MachineConfig =
                 serde_json::from_str(&format!(r#"{{"guest":{{"memory_mb":{memory_mb}}}}}"#)).unwrap();
-            let image = PinnedImage { digest: Digest([0; 32]), is_folder: false, stop_signal: None };
+            let image = PinnedImage { digest: Digest([0; 32]), is_directory: false, stop_signal: None };
             config.pin_image(has_image.then_some(&image));
             config
         };

@@ -150,8 +150,8 @@ impl InitProgram {
 
 /// A directory with a socket to the API, whose name is `api`, and other files for the Machine.
 #[derive(Clone)]
-pub struct ApiSocketFolder {
-    pub folder: PathBuf,
+pub struct ApiSocketDirectory {
+    pub directory: PathBuf,
     /// Environment variables that name files in the directory. The Machine's configuration can replace them.
     pub variables: BTreeMap<String, String>,
     /// Keeps the socket open until it is dropped.
@@ -213,7 +213,7 @@ pub trait EgressAddresses: std::fmt::Debug + Send + Sync {
 
 /// Creates the socket of a Machine of an app.
 #[derive(Clone)]
-pub struct ApiSockets(pub Arc<dyn Fn(MachineId, AppId) -> std::io::Result<ApiSocketFolder> + Send + Sync>);
+pub struct ApiSockets(pub Arc<dyn Fn(MachineId, AppId) -> std::io::Result<ApiSocketDirectory> + Send + Sync>);
 
 impl std::fmt::Debug for ApiSockets {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {

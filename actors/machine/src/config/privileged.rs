@@ -10,7 +10,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
-use skein_model::machine::{EXTERNAL_KEY, FOLDER_KEY, MachineConfig, PATH_KEY, Process};
+use skein_model::machine::{DIRECTORY_KEY, EXTERNAL_KEY, MachineConfig, PATH_KEY, Process};
 
 pub use super::influence::Secrets;
 use crate::error::MachineError;
@@ -37,7 +37,8 @@ pub struct Privileged {
     pub external: Option<String>,
     /// The working directory of processes. Without `user`, a node that runs as root starts processes as the
     /// owner of this directory.
-    pub folder: Option<PathBuf>,
+    #[serde(rename = "folder")]
+    pub directory: Option<PathBuf>,
     /// The `PATH` of processes.
     pub path: Option<String>,
     /// Whether the organization has created the Machine, updated it since the operator's choice, or influenced
@@ -54,11 +55,12 @@ impl Privileged {
         let metadata = |key| config.metadata.get(key).cloned();
         let process = config.processes.first().and_then(process_user);
         let user = process.map(str::to_owned).or_else(|| metadata(USER_KEY));
-        let folder = metadata(FOLDER_KEY).map(PathBuf::from).filter(|folder| folder.is_absolute());
+        let directory =
+            metadata(DIRECTORY_KEY).map(PathBuf::from).filter(|directory| directory.is_absolute());
         Self {
             user: user.filter(|user| !user.is_empty()),
             external: metadata(EXTERNAL_KEY),
-            folder,
+            directory,
             path: metadata(PATH_KEY).filter(|path| !path.is_empty()),
             is_changed: false,
             has_unknown_author: false,
@@ -95,7 +97,7 @@ impl Privileged {
         if differs(&named.external, &self.external) {
             return Err(MachineError::Denied("the address of a server that represents a Machine"));
         }
-        if differs(&named.folder, &self.folder) || differs(&named.path, &self.path) {
+        if differs(&named.directory, &self.directory) || differs(&named.path, &self.path) {
             return Err(MachineError::Denied("the directory and the PATH of a Machine's process"));
         }
         Ok(Self {
@@ -107,15 +109,15 @@ impl Privileged {
 
     /// The working directory of processes: the operator's directory if this host has it, otherwise `usual`.
     pub fn working_dir<'a>(&'a self, usual: &'a Path) -> &'a Path {
-        let chosen = self.folder.as_deref().filter(|folder| folder.is_dir());
-        Some(chosen.unwrap_or(usual)).filter(|folder| folder.is_absolute()).unwrap_or(Path::new("/"))
+        let chosen = self.directory.as_deref().filter(|directory| directory.is_dir());
+        Some(chosen.unwrap_or(usual)).filter(|directory| directory.is_absolute()).unwrap_or(Path::new("/"))
     }
 
     /// The `PATH` that the operator chose, and the home directory of the process's user: the directory's owner, or
     /// the node's user if the node does not run as root. There is no home directory if `user` or `is_changed`
     /// determines the user. Empty if this host does not have the directory.
     pub fn environment(&self) -> BTreeMap<String, String> {
-        let Some(owner) = self.folder.as_deref().and_then(owner) else { return BTreeMap::new() };
+        let Some(owner) = self.directory.as_deref().and_then(owner) else { return BTreeMap::new() };
         let home = || {
             let own_uid = nix::unistd::geteuid();
             // Only root can start processes as the directory's owner.
@@ -140,7 +142,7 @@ impl Privileged {
         }
         let own_uid = nix::unistd::geteuid();
         let Some(user) = &self.user else {
-            let owner = self.folder.as_deref().and_then(owner);
+            let owner = self.directory.as_deref().and_then(owner);
             return Ok(own_uid.is_root().then(|| owner.unwrap_or(NOBODY)));
         };
         let requested = find_user(user).ok_or_else(|| {
@@ -175,8 +177,8 @@ pub(crate) fn nobody() -> Result<RunAs, MachineError> {
 }
 
 /// The owner of a directory; `None` when there is no such directory on this host.
-fn owner(folder: &Path) -> Option<RunAs> {
-    let found = std::fs::metadata(folder).ok().filter(std::fs::Metadata::is_dir)?;
+fn owner(directory: &Path) -> Option<RunAs> {
+    let found = std::fs::metadata(directory).ok().filter(std::fs::Metadata::is_dir)?;
     Some(RunAs { uid: found.uid(), gid: found.gid() })
 }
 
@@ -267,39 +269,39 @@ mod tests {
     }
 
     #[test]
-    fn processes_run_as_the_owner_of_the_folder_that_the_operator_chose() {
+    fn processes_run_as_the_owner_of_the_directory_that_the_operator_chose() {
         let dir = tempfile::tempdir().unwrap();
         let json = serde_json::json!({"metadata": {"skein_folder": dir.path(), "skein_path": "/opt/bin"}});
         let chosen =
             Privileged::default().updated_by(Author::Operator, &config(&json.to_string()), None).unwrap();
         assert_eq!(chosen.working_dir(Path::new("/usual")), dir.path());
         assert_eq!(chosen.environment()["PATH"], "/opt/bin");
-        let missing_folder = Privileged { folder: Some("/nonexistent/app".into()), ..chosen.clone() };
+        let missing_directory = Privileged { directory: Some("/nonexistent/app".into()), ..chosen.clone() };
         assert_eq!(
-            missing_folder.working_dir(Path::new("/usual")),
+            missing_directory.working_dir(Path::new("/usual")),
             Path::new("/usual"),
             "a directory of another host"
         );
-        assert!(missing_folder.environment().is_empty());
+        assert!(missing_directory.environment().is_empty());
         if !nix::unistd::geteuid().is_root() {
             assert_eq!(chosen.run_as(), Ok(None), "an unprivileged node can only use its own user");
             return;
         }
         std::os::unix::fs::chown(dir.path(), Some(1234), Some(1235)).unwrap();
         assert_eq!(chosen.run_as(), Ok(Some(RunAs { uid: 1234, gid: 1235 })));
-        assert_eq!(missing_folder.run_as(), Ok(Some(NOBODY)));
+        assert_eq!(missing_directory.run_as(), Ok(Some(NOBODY)));
         let changed = chosen.updated_by(Author::Organization, &config("{}"), None).unwrap();
         assert_eq!(changed.run_as(), Ok(Some(NOBODY)));
     }
 
     #[test]
-    fn home_is_that_of_the_nodes_user_in_a_folder_of_another_user() {
+    fn home_is_that_of_the_nodes_user_in_a_directory_of_another_user() {
         let own_uid = nix::unistd::geteuid();
         if own_uid.is_root() {
             // Processes then run as the owner of the directory.
             return;
         }
-        let chosen = Privileged { folder: Some("/".into()), ..Privileged::default() };
+        let chosen = Privileged { directory: Some("/".into()), ..Privileged::default() };
         let user = nix::unistd::User::from_uid(own_uid).unwrap();
         let home = user.map(|user| user.dir.into_os_string().into_string().unwrap());
         assert_eq!(chosen.environment().remove("HOME"), home);

@@ -164,7 +164,7 @@ fn check_udp_port(service: &Service, port: &Port, at: &str) -> Result<(), Invali
 }
 
 /// Directories of a Machine on which no volume can be mounted.
-const RESERVED_FOLDERS: [&str; 2] = ["/", "/dev"];
+const RESERVED_DIRECTORIES: [&str; 2] = ["/", "/dev"];
 
 fn check_mount(mount: &MachineMount, at: &str) -> Result<(), InvalidConfig> {
     if mount.volume.is_empty() {
@@ -177,7 +177,7 @@ fn check_mount(mount: &MachineMount, at: &str) -> Result<(), InvalidConfig> {
     let path = mount.path.trim_end_matches('/');
     if !path.starts_with('/')
         || !is_normalized(path)
-        || RESERVED_FOLDERS.contains(&path)
+        || RESERVED_DIRECTORIES.contains(&path)
         || RESERVED_TREES.iter().any(|tree| Path::new(path).starts_with(tree))
         || path.contains('\0')
     {

@@ -15,7 +15,7 @@ use crate::protocol::{self, Launch, ToInit};
 pub(super) struct AdoptionSocket {
     listener: UnixListener,
     /// The open directory of the socket, because its path does not exist in the Machine's file system.
-    folder: File,
+    directory: File,
     name: OsString,
 }
 
@@ -25,12 +25,12 @@ impl AdoptionSocket {
         let Some(path) = launch.adopt_at.as_ref().filter(|_| launch.adopt_grace_ms > 0) else {
             return Ok(None);
         };
-        let (folder, short_path) = protocol::short_socket_path(path)?;
+        let (directory, short_path) = protocol::short_socket_path(path)?;
         // An earlier machine-init of this Machine may have left its socket.
         let _ = std::fs::remove_file(&short_path);
         let listener = UnixListener::bind(&short_path)?;
         listener.set_nonblocking(true)?;
-        Ok(Some(Self { listener, folder, name: path.file_name().unwrap_or_default().to_owned() }))
+        Ok(Some(Self { listener, directory, name: path.file_name().unwrap_or_default().to_owned() }))
     }
 
     /// Accepts a node that knows the secret. Returns the connection, and what was read from it after the
@@ -51,7 +51,7 @@ impl AsFd for AdoptionSocket {
 impl Drop for AdoptionSocket {
     fn drop(&mut self) {
         // Fails if the data directory was removed.
-        let _ = unlinkat(&self.folder, self.name.as_os_str(), UnlinkatFlags::NoRemoveDir);
+        let _ = unlinkat(&self.directory, self.name.as_os_str(), UnlinkatFlags::NoRemoveDir);
     }
 }
 

@@ -38,10 +38,10 @@ impl FuseControl {
         }
         // Fails if the node does not run as root, which then depends on the server's own mount of the directory.
         let own = mount_control().ok();
-        let Some(folder) = own.as_ref().or(self.0.as_ref()) else { return FuseConnections(Vec::new()) };
+        let Some(directory) = own.as_ref().or(self.0.as_ref()) else { return FuseConnections(Vec::new()) };
         // Fails for a connection that has ended meanwhile.
         let open =
-            |number| openat(folder, format!("{number}/abort").as_str(), OFlag::O_WRONLY, Mode::empty());
+            |number| openat(directory, format!("{number}/abort").as_str(), OFlag::O_WRONLY, Mode::empty());
         FuseConnections(numbers.into_iter().flat_map(open).map(File::from).collect())
     }
 }

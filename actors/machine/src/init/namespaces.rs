@@ -9,7 +9,7 @@ mod image;
 mod link;
 mod mount_points;
 mod mounts;
-mod own_folders;
+mod own_directories;
 mod root;
 pub(super) mod users;
 mod volumes;
@@ -146,10 +146,10 @@ pub(super) fn set_up(settings: &NamespaceSettings, launch: Option<&Launch>) -> R
     let user = image.map(|image| image.user).or_else(|| process?.run_as);
     root::make_private().at(NamespaceStep::Root)?;
     let merged = image.map(image::mount_overlay).transpose()?;
-    let folder = merged.clone().zip(image.and_then(|image| image.at.clone()));
+    let directory = merged.clone().zip(image.and_then(|image| image.at.clone()));
     let volumes =
-        Volumes::open(&folder.into_iter().chain(settings.mounts.iter().cloned()).collect::<Vec<_>>())?;
-    let open = |folder| mounts::clone_tree(&mounts::open_path(folder)?);
+        Volumes::open(&directory.into_iter().chain(settings.mounts.iter().cloned()).collect::<Vec<_>>())?;
+    let open = |directory| mounts::clone_tree(&mounts::open_path(directory)?);
     let api = settings.api.as_deref().map(open).transpose().at(NamespaceStep::Files)?;
     let unmounted = match (launch, image.filter(|image| image.at.is_none()), merged) {
         (Some(launch), Some(image), Some(merged)) => {
@@ -171,12 +171,12 @@ pub(super) fn set_up(settings: &NamespaceSettings, launch: Option<&Launch>) -> R
     allow_all_ports_and_ping(of_image.or(user.map(|user| (user.gid, 1))));
     reuse_closed_ports();
     if user.is_some_and(|user| user.uid == 0) {
-        own_folders::protect_kernel_settings().at(NamespaceStep::Proc)?;
+        own_directories::protect_kernel_settings().at(NamespaceStep::Proc)?;
     }
     // After every step that uses a path.
     if let Some((volumes, mut points)) = unmounted {
         volumes.mount(|tree, path| points.mount_volume(tree, path))?;
-        image.map_or(Ok(()), |image| image::write_files(image, |path| points.writable_folder(path)))?;
+        image.map_or(Ok(()), |image| image::write_files(image, |path| points.writable_directory(path)))?;
     }
     start_new_keyring();
     limit_capabilities(CAPABILITIES);
@@ -187,7 +187,7 @@ pub(super) fn set_up(settings: &NamespaceSettings, launch: Option<&Launch>) -> R
 /// further ones only if nothing covers a part of this one.
 pub(super) fn replace_proc(is_trusted: bool) -> io::Result<()> {
     root::replace_proc()?;
-    if is_trusted { Ok(()) } else { own_folders::protect_kernel_settings() }
+    if is_trusted { Ok(()) } else { own_directories::protect_kernel_settings() }
 }
 
 /// Makes the file system of a Machine that runs this host's programs, except for its volumes.

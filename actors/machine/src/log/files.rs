@@ -22,7 +22,7 @@ const MAX_FILE_BYTES: u64 = 2 << 20;
 
 #[derive(Debug)]
 pub(crate) struct LogFiles {
-    folder: PathBuf,
+    directory: PathBuf,
     /// The Machines that have a file. It is locked while files are written.
     machines: Mutex<Option<Vec<MachineId>>>,
 }
@@ -46,13 +46,13 @@ fn decode(text: &str) -> Option<LogLine> {
 }
 
 impl LogFiles {
-    pub(crate) fn new(folder: PathBuf) -> Self {
-        Self { folder, machines: Mutex::default() }
+    pub(crate) fn new(directory: PathBuf) -> Self {
+        Self { directory, machines: Mutex::default() }
     }
 
     /// Adds the lines of the file to a log that has none yet. Lines that a crash has damaged are left out.
     pub(crate) async fn restore(&self, log: &MachineLog) -> io::Result<()> {
-        let bytes = match tokio::fs::read(self.folder.join(log.machine.to_string())).await {
+        let bytes = match tokio::fs::read(self.directory.join(log.machine.to_string())).await {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
             bytes => bytes?,
         };
@@ -66,8 +66,8 @@ impl LogFiles {
         let mut known = self.machines.lock().unwrap_or_else(PoisonError::into_inner);
         let machines: Vec<MachineId> = logs.iter().map(|log| log.machine).collect();
         if known.as_ref() != Some(&machines) {
-            DirBuilder::new().recursive(true).mode(0o700).create(&self.folder)?;
-            for entry in fs::read_dir(&self.folder)? {
+            DirBuilder::new().recursive(true).mode(0o700).create(&self.directory)?;
+            for entry in fs::read_dir(&self.directory)? {
                 let entry = entry?;
                 let machine = entry.file_name().to_str().and_then(|name| name.parse().ok());
                 if machine.is_none_or(|machine| !machines.contains(&machine)) {
@@ -76,7 +76,7 @@ impl LogFiles {
             }
             *known = Some(machines);
         }
-        logs.iter().try_for_each(|log| self.save_log(log, &self.folder.join(log.machine.to_string())))
+        logs.iter().try_for_each(|log| self.save_log(log, &self.directory.join(log.machine.to_string())))
     }
 
     /// Whether [`Self::save`] has nothing to do. It does not block.
@@ -92,7 +92,7 @@ impl LogFiles {
         if !has_unsaved_lines(log) {
             return Ok(());
         }
-        folder_tree::Disk::at(&self.folder)?.check_room(0)?;
+        folder_tree::Disk::at(&self.directory)?.check_room(0)?;
         // After a failure, and after a start, the end of the file is unknown.
         log.saved.store(0, Ordering::Relaxed);
         let mut lines = log.lines_after(saved);
@@ -127,10 +127,10 @@ mod tests {
 
     #[tokio::test]
     async fn restarted_node_has_the_newest_lines_and_the_file_stays_within_its_limit() {
-        let folder = tempfile::tempdir().unwrap();
-        let files = LogFiles::new(folder.path().to_owned());
+        let directory = tempfile::tempdir().unwrap();
+        let files = LogFiles::new(directory.path().to_owned());
         let before = log();
-        let path = folder.path().join(before.machine.to_string());
+        let path = directory.path().join(before.machine.to_string());
         for round in 0..20 {
             let text = format!("{round} é\r {}\n\n", "x".repeat(900)).repeat(200);
             before.writer().write(Output::Stderr, text.as_bytes());

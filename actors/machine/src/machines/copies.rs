@@ -19,7 +19,7 @@ use super::wait::WaitFor;
 use crate::error::MachineError;
 use crate::state::message::Message;
 use crate::volumes::files;
-use crate::volumes::records::{self, FolderRecord, store_error};
+use crate::volumes::records::{self, DirectoryRecord, store_error};
 
 /// How long a copy waits for a Machine that is starting or stopping.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -44,7 +44,7 @@ impl VolumeCopy {
     /// # Errors
     /// [`MachineError::Unavailable`]; the copy counts as abandoned then.
     pub async fn keep(self) -> Result<(), MachineError> {
-        self.record(FolderRecord::Expected).await
+        self.record(DirectoryRecord::Expected).await
     }
 
     /// Removes the files, because the volume will not be in the cluster store.
@@ -55,7 +55,7 @@ impl VolumeCopy {
         volumes::remove(&self.machines.shared, &self.id).await
     }
 
-    async fn record(&self, record: FolderRecord) -> Result<(), MachineError> {
+    async fn record(&self, record: DirectoryRecord) -> Result<(), MachineError> {
         let store = &self.machines.shared.config.store;
         store.put(records::TABLE, self.id.as_str(), &record).await.map_err(store_error)
     }
@@ -66,7 +66,7 @@ impl VolumeCopy {
 pub struct HeldVolume {
     machines: Machines,
     id: VolumeId,
-    pub folder: PathBuf,
+    pub directory: PathBuf,
     _lock: OwnedMutexGuard<()>,
 }
 
@@ -117,10 +117,10 @@ impl Machines {
         to: &VolumeId,
         app: AppId,
     ) -> Result<VolumeCopy, MachineError> {
-        let restore = |folder: PathBuf, shift| async move {
+        let restore = |directory: PathBuf, shift| async move {
             let (from, _lock) = self.lock_snapshot(id).await?;
             let copy = move |is_cancelled: &dyn Fn() -> bool| {
-                folder_tree::copy(&from, &folder, &shift, is_cancelled)?.finish()
+                folder_tree::copy(&from, &directory, &shift, is_cancelled)?.finish()
             };
             files::cancellable(&CancellationToken::new(), copy).await.map_err(copy_error)
         };
@@ -135,16 +135,16 @@ impl Machines {
         &self,
         id: &SnapshotId,
     ) -> Result<(PathBuf, OwnedMutexGuard<()>), MachineError> {
-        let folder = self.shared.snapshots.join(id.as_str());
+        let directory = self.shared.snapshots.join(id.as_str());
         let lock = self.shared.snapshot_locks.lock(id.to_string()).await;
-        if !tokio::fs::try_exists(&folder).await.map_err(copy_error)? {
+        if !tokio::fs::try_exists(&directory).await.map_err(copy_error)? {
             return Err(MachineError::Precondition(format!(
                 "the files of snapshot {id} are missing: its node has no directory {}; put a copy there, or use \
                  another snapshot",
-                folder.display()
+                directory.display()
             )));
         }
-        Ok((folder, lock))
+        Ok((directory, lock))
     }
 
     /// Copies the files of a volume of this node to the directory of a new volume. They are on the disk when this
@@ -158,11 +158,9 @@ impl Machines {
         to: &VolumeId,
         app: AppId,
     ) -> Result<VolumeCopy, MachineError> {
-        self.fill_new_volume(
-            to,
-            app,
-            |folder, shift| async move { self.copy_volume(from, &folder, shift).await },
-        )
+        self.fill_new_volume(to, app, |directory, shift| async move {
+            self.copy_volume(from, &directory, shift).await
+        })
         .await
     }
 
@@ -182,10 +180,10 @@ impl Machines {
             return Err(MachineError::Precondition(format!("volume {id} exists already")).into());
         }
         let copy = VolumeCopy { machines: self.clone(), id: id.clone(), _lock: lock };
-        copy.record(FolderRecord::Unregistered).await?;
-        let folder = self.shared.volumes.join(id.as_str());
-        files::prepare(&folder).await.map_err(copy_error)?;
-        let Err(error) = fill(folder, shift).await else { return Ok(copy) };
+        copy.record(DirectoryRecord::Unregistered).await?;
+        let directory = self.shared.volumes.join(id.as_str());
+        files::prepare(&directory).await.map_err(copy_error)?;
+        let Err(error) = fill(directory, shift).await else { return Ok(copy) };
         if let Err(error) = copy.discard().await {
             tracing::warn!(volume = %id, %error, "a failed copy could not be removed; the removal is retried");
         }
@@ -208,7 +206,7 @@ impl Machines {
     ) -> Result<(), MachineError> {
         let held = self.hold_volume(volume).await?;
         files::prepare(to).await.map_err(copy_error)?;
-        let from = held.folder.clone();
+        let from = held.directory.clone();
         let to = to.to_owned();
         let advance = move |is_cancelled: &dyn Fn() -> bool| {
             let mut capture = Capture::new(&from, &to)?;
@@ -228,23 +226,24 @@ impl Machines {
         if self.is_registered(id) == Some(false) {
             return Err(MachineError::Precondition(format!("volume {id} was destroyed")));
         }
-        let folder = self.shared.volumes.join(id.as_str());
-        records::create_or_check(&self.shared.config.store, &folder, id.as_str()).await?;
-        Ok(HeldVolume { machines: self.clone(), id: id.clone(), folder, _lock: lock })
+        let directory = self.shared.volumes.join(id.as_str());
+        records::create_or_check(&self.shared.config.store, &directory, id.as_str()).await?;
+        Ok(HeldVolume { machines: self.clone(), id: id.clone(), directory, _lock: lock })
     }
 
     /// The copies for new volumes that were neither kept nor discarded, and that no call works on. The caller
     /// decides about them after its cluster store has caught up.
     pub async fn abandoned_copies(&self) -> Result<Vec<VolumeCopy>, MachineError> {
         let store = &self.shared.config.store;
-        let rows = store.list::<FolderRecord>(records::TABLE).await.map_err(store_error)?.rows;
+        let rows = store.list::<DirectoryRecord>(records::TABLE).await.map_err(store_error)?.rows;
         let mut copies = Vec::new();
-        for (key, _) in rows.into_iter().filter(|(_, record)| *record == FolderRecord::Unregistered) {
+        for (key, _) in rows.into_iter().filter(|(_, record)| *record == DirectoryRecord::Unregistered) {
             let (Ok(id), Some(lock)) = (key.parse(), self.shared.volume_locks.try_lock(key.clone())) else {
                 continue;
             };
             // The call may have completed the copy since the table was read.
-            if store.get(records::TABLE, &key).await.map_err(store_error)? == Some(FolderRecord::Unregistered)
+            if store.get(records::TABLE, &key).await.map_err(store_error)?
+                == Some(DirectoryRecord::Unregistered)
             {
                 copies.push(VolumeCopy { machines: self.clone(), id, _lock: lock });
             }

@@ -121,14 +121,14 @@ impl LayerWatch {
 fn measure_layers(shared: &MachineHost, limits_since_ms: u64) -> io::Result<Vec<Layer>> {
     let Some(images) = &shared.config.images else { return Ok(Vec::new()) };
     let unnamed = std::cell::LazyCell::new(unnamed_bytes);
-    let layer = |(machine, folder): (MachineId, PathBuf)| {
+    let layer = |(machine, directory): (MachineId, PathBuf)| {
         let view = Arc::clone(&shared.table.entry(machine)?.view.borrow());
         // While it is replaced, the process is still that of the version before.
         let has_limit = view.stored.version.0.timestamp_ms() >= limits_since_ms
             && view.stored.state != MachineState::Replacing;
         let limit_gb = has_limit.then(|| shared.config.sizes.rootfs_gb(&view.stored.config));
-        let bytes = measure(&folder).bytes + unnamed.get(&mount_source(folder.parent()?)).unwrap_or(&0);
-        Some(Layer { machine, folder, bytes, limit_gb })
+        let bytes = measure(&directory).bytes + unnamed.get(&mount_source(directory.parent()?)).unwrap_or(&0);
+        Some(Layer { machine, directory, bytes, limit_gb })
     };
     Ok(images.writable_layers()?.into_iter().filter_map(layer).collect())
 }
@@ -165,8 +165,8 @@ impl Machines {
         {
             return Ok(last.bytes);
         }
-        let folder = self.shared.volumes.join(id.as_str());
-        let size = blocking(move || Ok(measure(&folder))).await?;
+        let directory = self.shared.volumes.join(id.as_str());
+        let size = blocking(move || Ok(measure(&directory))).await?;
         self.with_volume_sizes(|sizes| sizes.insert(id.clone(), size));
         Ok(size.bytes)
     }

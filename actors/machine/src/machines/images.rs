@@ -35,7 +35,7 @@ impl Machines {
 
     pub(super) fn check_for_node(&self, config: &MachineConfig, author: Author) -> Result<(), MachineError> {
         let image = config.pinned_image();
-        if image.as_ref().is_none_or(|image| image.is_folder) && !self.allows_host_processes(author) {
+        if image.as_ref().is_none_or(|image| image.is_directory) && !self.allows_host_processes(author) {
             return Err(MachineError::ImagesOnly);
         }
         if image.is_some() {

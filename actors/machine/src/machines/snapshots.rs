@@ -90,9 +90,9 @@ impl Machines {
         let _lock = self.shared.snapshot_locks.lock(id.to_string()).await;
         store.put(TABLE, id.as_str(), &snapshot).await.map_err(store_error)?;
         let complete = async {
-            let folder = self.shared.snapshots.join(id.as_str());
-            self.copy_volume(&volume.id, &folder, IdShift::default()).await?;
-            let size = files::size(&folder).await.map_err(copy_error)?;
+            let directory = self.shared.snapshots.join(id.as_str());
+            self.copy_volume(&volume.id, &directory, IdShift::default()).await?;
+            let size = files::size(&directory).await.map_err(copy_error)?;
             let snapshot = VolumeSnapshot { size: Some(size), ..snapshot };
             store.put(TABLE, id.as_str(), &snapshot).await.map_err(store_error)?;
             Ok(snapshot)

@@ -59,7 +59,7 @@ impl Machines {
         if let Ok(count @ 1..) = killed {
             tracing::warn!(count, "processes of the node's previous run were killed");
         }
-        if let Err(error) = volumes::record_folders(&machines.shared, &rows).await {
+        if let Err(error) = volumes::record_directories(&machines.shared, &rows).await {
             tracing::warn!(%error, "the directories of volumes were not recorded; the next start does that");
         }
         let mut running = Vec::new();

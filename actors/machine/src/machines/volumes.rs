@@ -16,7 +16,7 @@ use crate::state::host::MachineHost;
 use crate::state::row::Row;
 use crate::state::stored::StoredMachine;
 use crate::volumes::files;
-use crate::volumes::records::{self, FolderRecord, store_error};
+use crate::volumes::records::{self, DirectoryRecord, store_error};
 
 /// How long [`Machines::lock_unused_volume`] waits for the end of a copy.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -145,7 +145,10 @@ pub(super) fn machine_with_volume(
 
 /// Adds the records that the store lacks because an older version wrote it, or because it was replaced. Older
 /// versions create the directory of a volume only when a process starts with it.
-pub(super) async fn record_folders(shared: &MachineHost, rows: &[(String, Row)]) -> Result<(), MachineError> {
+pub(super) async fn record_directories(
+    shared: &MachineHost,
+    rows: &[(String, Row)],
+) -> Result<(), MachineError> {
     let store = &shared.config.store;
     let listing = files::list(&shared.volumes).await.map_err(|error| {
         MachineError::Unavailable(format!("{} can't be read: {error}", shared.volumes.display()))
@@ -157,14 +160,14 @@ pub(super) async fn record_folders(shared: &MachineHost, rows: &[(String, Row)])
         let volumes = if has_run(&stored) { &mut used } else { &mut unused };
         volumes.extend(stored.config.mounts.iter().map(|mount| mount.volume.clone()));
     }
-    for (volume, _) in store.list::<FolderRecord>(records::TABLE).await.map_err(store_error)?.rows {
+    for (volume, _) in store.list::<DirectoryRecord>(records::TABLE).await.map_err(store_error)?.rows {
         used.remove(&volume);
         unused.remove(&volume);
     }
     for volume in unused.difference(&used).filter(|volume| volume.parse::<VolumeId>().is_ok()) {
         records::create_or_check(store, &shared.volumes.join(volume), volume).await?;
     }
-    let added: Vec<_> = used.into_iter().map(|volume| (volume, FolderRecord::Expected)).collect();
+    let added: Vec<_> = used.into_iter().map(|volume| (volume, DirectoryRecord::Expected)).collect();
     if added.is_empty() {
         return Ok(());
     }

@@ -36,7 +36,7 @@ impl InitConnection {
     /// Takes over the Machine of the machine-init that listens at `path`, and waits for its answer.
     pub(crate) async fn adopt(path: &Path, secret: [u8; 32]) -> io::Result<Self> {
         let adopting = async {
-            let (_folder, short_path) = protocol::short_socket_path(path)?;
+            let (_directory, short_path) = protocol::short_socket_path(path)?;
             let mut connection = Self::new(UnixStream::connect(short_path).await?);
             connection.adopted_pid = connection.stream.peer_cred()?.pid();
             connection.stream.write_all(&protocol::frame(&ToInit::Adopt(secret))).await?;

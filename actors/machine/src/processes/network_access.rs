@@ -16,7 +16,7 @@ use skein_model::sixpn::{FlowAddresses, GLOBAL_SERVICES_V6};
 use skein_model::{MachineId, NetworkId};
 use tokio::task::spawn_blocking;
 
-use crate::config::ApiSocketFolder;
+use crate::config::ApiSocketDirectory;
 use crate::proc_files;
 use crate::protocol::ToInit;
 
@@ -36,7 +36,7 @@ pub(crate) struct NetworkAccess {
     pub(crate) address: Ipv6Addr,
     pub(crate) router: Arc<dyn Router>,
     /// The socket by which the Machine reaches the API. It is open until this is dropped.
-    pub(crate) api: Option<ApiSocketFolder>,
+    pub(crate) api: Option<ApiSocketDirectory>,
     /// Gets the root of the Machine's file system.
     pub(crate) statics: Option<Arc<StaticFiles>>,
 }

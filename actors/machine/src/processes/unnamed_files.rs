@@ -12,7 +12,7 @@ use crate::proc_files::mounts;
 /// Processes end and close files meanwhile, which is no error.
 pub(crate) fn unnamed_bytes() -> BTreeMap<String, u64> {
     let entries =
-        |folder: &Path| fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path());
+        |directory: &Path| fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path());
     let shares = |process: &Path, kind: &str| {
         fs::read_link(process.join(kind)).ok() == fs::read_link(Path::new("/proc/self").join(kind)).ok()
     };

@@ -20,10 +20,10 @@ use crate::config::telemetry::TelemetryVariables;
 use crate::error::MachineError;
 use crate::protocol::{ImageMount, Launch, Program, RunAs, UserMap};
 use crate::state::host::MachineHost;
-use crate::volumes::folders;
+use crate::volumes::directories;
 
 /// Where a packed directory is, unless it is a copy of a directory on this host.
-pub const APP_FOLDER: &str = "/app";
+pub const APP_DIRECTORY: &str = "/app";
 
 /// The image of a configuration.
 #[derive(Clone)]
@@ -64,14 +64,14 @@ impl ImageSource {
         let images = host.config.runnable_images()?.clone();
         let users = ImageUsers::of(&pinned, &privileged)?;
         // A packed directory sees the server's files.
-        let is_trusted = !pinned.is_folder && (host.config.trusted_apps.0)(app);
+        let is_trusted = !pinned.is_directory && (host.config.trusted_apps.0)(app);
         Ok(Self { images, app, pinned, config, privileged, is_trusted, users })
     }
 
     /// Fetches and unpacks the image, and checks that it has the user and a command.
     pub(crate) async fn prepare(&self) -> Result<PreparedImage, MachineError> {
         // A packed directory has no users of its own.
-        let user = self.privileged.user.clone().filter(|_| !self.pinned.is_folder);
+        let user = self.privileged.user.clone().filter(|_| !self.pinned.is_directory);
         let prepared = self
             .images
             .prepare((self.app, self.pinned.digest), self.users.owner().map(Into::into), user)
@@ -106,16 +106,16 @@ impl ImageSource {
         let (program, args) =
             image::command(&self.config, &prepared.process).map_err(|error| error.to_string())?;
         (launch.process.program, launch.process.args) = (Program::Named(program), args);
-        if let ImageUsers::AsFolder(_) = self.users {
+        if let ImageUsers::AsDirectory(_) = self.users {
             return Ok(());
         }
         let mut chosen = image::environment(&prepared.process, &prepared.user.home);
         launch.process.dir =
             PathBuf::from("/").join(prepared.process.working_dir.as_deref().unwrap_or_default());
-        if self.pinned.is_folder {
+        if self.pinned.is_directory {
             let path = variables.inherited.get("PATH").or(chosen.get("PATH")).cloned().unwrap_or_default();
-            chosen = [("PATH".to_owned(), format!("{APP_FOLDER}/node_modules/.bin:{path}"))].into();
-            launch.process.dir = APP_FOLDER.into();
+            chosen = [("PATH".to_owned(), format!("{APP_DIRECTORY}/node_modules/.bin:{path}"))].into();
+            launch.process.dir = APP_DIRECTORY.into();
         }
         let Variables { inherited, secrets, platform, telemetry } = variables;
         let sources =
@@ -160,12 +160,12 @@ impl ImageSource {
         let root: RunAs = prepared.ownership.on_server(0, 0).into();
         let user = prepared.ownership.on_server(prepared.user.uid.into(), prepared.user.gid.into()).into();
         let users = root.uid..root.uid + launch.users.as_ref().map_or(1, |map| map.count);
-        folders::give_to(&inside.mounts, Some(user), users)?;
+        directories::give_to(&inside.mounts, Some(user), users)?;
         let scratch = self.images.scratch(machine, &prepared).map_err(|error| error.to_string())?;
         inside.image = Some(ImageMount {
             tree: prepared.tree.clone(),
-            scratch: scratch.folder.clone(),
-            at: self.pinned.is_folder.then(|| launch.process.dir.clone()),
+            scratch: scratch.directory.clone(),
+            at: self.pinned.is_directory.then(|| launch.process.dir.clone()),
             root,
             user,
             files: files::contents(&self.config, &variables.secrets)?,

@@ -38,7 +38,7 @@ use crate::state::host::MachineHost;
 use crate::state::row::Adoptable;
 use crate::state::stored::StoredMachine;
 use crate::user_namespace::NOBODY;
-use crate::volumes::folders;
+use crate::volumes::directories;
 
 /// Where the process of a run comes from.
 #[derive(Debug)]
@@ -147,7 +147,7 @@ pub(super) fn prepare(
         init_pid: shared.table.entry(stored.id).map(|entry| Arc::clone(&entry.init_pid)).unwrap_or_default(),
     };
     let admits_organization =
-        shared.config.host_processes || stored.config.pinned_image().is_some_and(|image| !image.is_folder);
+        shared.config.host_processes || stored.config.pinned_image().is_some_and(|image| !image.is_directory);
     let command_runner =
         CommandRunner { orders: sender, commands: running, first_process: process, admits_organization };
     let spawner = shared.spawner.clone();
@@ -254,7 +254,7 @@ fn variables(
     run_as: Option<RunAs>,
     network: Option<&NetworkAccess>,
 ) -> Variables {
-    let has_own_root = stored.config.pinned_image().is_some_and(|image| !image.is_folder);
+    let has_own_root = stored.config.pinned_image().is_some_and(|image| !image.is_directory);
     let mut inherited = if has_own_root { BTreeMap::new() } else { shared.config.inherited.clone() };
     if let Some(socket) = network.and_then(|network| network.api.as_ref()) {
         inherited.extend(socket.variables.clone());
@@ -303,9 +303,9 @@ fn build_process(
     ports: &[(u16, u16)],
     network: Option<&NetworkAccess>,
 ) -> Result<(Process, Option<NamespaceSettings>), String> {
-    let mounts = folders::list(&shared.volumes, &stored.config)?;
+    let mounts = directories::list(&shared.volumes, &stored.config)?;
     if command.image.is_none() {
-        folders::give_to(&mounts, run_as, 0..0)?;
+        directories::give_to(&mounts, run_as, 0..0)?;
     }
     let Variables { inherited, secrets, platform, telemetry } =
         variables(shared, stored, command, run_as, network);
@@ -325,15 +325,15 @@ fn build_process(
             Some(NamespaceSettings {
                 hostname: stored.id.to_string(),
                 address: network.address,
-                api: network.api.as_ref().map(|socket| socket.folder.clone()),
+                api: network.api.as_ref().map(|socket| socket.directory.clone()),
                 hidden: shared.spawner.hidden.to_vec(),
                 mounts,
                 image: None,
             })
         }
         None => {
-            folders::check_reachable(&mounts, run_as)?;
-            env.extend(folders::variables(&mounts));
+            directories::check_reachable(&mounts, run_as)?;
+            env.extend(directories::variables(&mounts));
             None
         }
     };

@@ -27,7 +27,7 @@ pub(crate) struct Adoptable {
 impl Adoptable {
     /// Whether a machine-init waits for its node. It ignores a connection without a message.
     pub(crate) fn is_waiting(&self) -> bool {
-        short_socket_path(&self.path).is_ok_and(|(_folder, path)| UnixStream::connect(path).is_ok())
+        short_socket_path(&self.path).is_ok_and(|(_directory, path)| UnixStream::connect(path).is_ok())
     }
 }
 
@@ -80,15 +80,15 @@ impl From<RowV2> for Row {
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct RowV3 {
     pub(crate) second: RowV2,
-    pub(crate) folder: Option<PathBuf>,
+    pub(crate) directory: Option<PathBuf>,
     pub(crate) path: Option<String>,
     pub(crate) is_changed: bool,
 }
 
 impl From<RowV3> for Row {
-    fn from(RowV3 { second, folder, path, is_changed }: RowV3) -> Self {
+    fn from(RowV3 { second, directory, path, is_changed }: RowV3) -> Self {
         let Self { first, privileged } = second.into();
-        Self { first, privileged: Privileged { folder, path, is_changed, ..privileged } }
+        Self { first, privileged: Privileged { directory, path, is_changed, ..privileged } }
     }
 }
 

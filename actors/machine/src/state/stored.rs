@@ -246,14 +246,14 @@ mod tests {
     fn row_of_version_3_keeps_all_settings_of_the_operator() {
         const THIRD: Format<RowV3> = Format::with_older_versions("stored Machine", 3, |_, _| None);
         let user = Some("root".to_owned());
-        let folder = Some("/srv".into());
+        let directory = Some("/srv".into());
         let path = Some("/bin".to_owned());
         let second = RowV2 { first: sample("{}").row().unwrap().first, user: user.clone(), external: None };
-        let row = RowV3 { second, folder: Clone::clone(&folder), path: path.clone(), is_changed: true };
+        let row = RowV3 { second, directory: Clone::clone(&directory), path: path.clone(), is_changed: true };
         let stored = StoredMachine::from_row(codec::decode(&THIRD.encode(&row)).unwrap()).unwrap();
         assert_eq!(
             stored.privileged,
-            Privileged { user, folder, path, is_changed: true, ..Privileged::default() }
+            Privileged { user, directory, path, is_changed: true, ..Privileged::default() }
         );
     }
 

@@ -33,20 +33,20 @@ pub(crate) async fn prepare(to: &Path) -> io::Result<()> {
 }
 
 /// Creates an empty directory, which is on the disk when this returns. One that exists is left as it is.
-pub(crate) async fn create(folder: &Path) -> io::Result<()> {
-    let folder = folder.to_owned();
+pub(crate) async fn create(directory: &Path) -> io::Result<()> {
+    let directory = directory.to_owned();
     blocking(move || {
-        fs::create_dir_all(&folder)?;
+        fs::create_dir_all(&directory)?;
         // The directory of all volumes may be new as well.
-        folder.ancestors().take(3).try_for_each(folder_tree::sync_names)
+        directory.ancestors().take(3).try_for_each(folder_tree::sync_names)
     })
     .await
 }
 
 /// The disk space of a directory, in bytes.
-pub(crate) async fn size(folder: &Path) -> io::Result<u64> {
-    let folder = folder.to_owned();
-    blocking(move || folder_tree::size(&folder)).await
+pub(crate) async fn size(directory: &Path) -> io::Result<u64> {
+    let directory = directory.to_owned();
+    blocking(move || folder_tree::size(&directory)).await
 }
 
 /// A number of bytes, and what it has cost to learn it.
@@ -58,10 +58,10 @@ pub(crate) struct Measurement {
 }
 
 /// Measures a directory that may change meanwhile. Blocks.
-pub(crate) fn measure(folder: &Path) -> Measurement {
+pub(crate) fn measure(directory: &Path) -> Measurement {
     let at = clock::now();
     let mut bytes = 0;
-    if let Err(error) = folder_tree::add_size(folder, &mut bytes) {
+    if let Err(error) = folder_tree::add_size(directory, &mut bytes) {
         tracing::debug!(%error, "only a part of a directory was measured");
     }
     Measurement { bytes, at, took: clock::now() - at }
@@ -69,26 +69,28 @@ pub(crate) fn measure(folder: &Path) -> Measurement {
 
 /// Removes a directory, and an unfinished copy for it. The directory loses its name first, so that a failure leaves
 /// no partial directory under that name.
-pub(crate) async fn remove(folder: &Path) -> io::Result<()> {
-    let folder = folder.to_owned();
+pub(crate) async fn remove(directory: &Path) -> io::Result<()> {
+    let directory = directory.to_owned();
     blocking(move || {
-        let unfinished = unfinished_name(&folder);
+        let unfinished = unfinished_name(&directory);
         folder_tree::remove(&unfinished)?;
-        match fs::rename(&folder, &unfinished) {
+        match fs::rename(&directory, &unfinished) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
             // A new name can need space.
-            Err(error) if error.kind() == io::ErrorKind::StorageFull => return folder_tree::remove(&folder),
+            Err(error) if error.kind() == io::ErrorKind::StorageFull => {
+                return folder_tree::remove(&directory);
+            }
             renamed => renamed?,
         }
-        folder.parent().map_or(Ok(()), folder_tree::sync_names)?;
+        directory.parent().map_or(Ok(()), folder_tree::sync_names)?;
         folder_tree::remove(&unfinished)
     })
     .await
 }
 
 /// Removes the unfinished copy for a directory, but not the directory.
-pub(crate) async fn remove_unfinished(folder: &Path) -> io::Result<()> {
-    let unfinished = unfinished_name(folder);
+pub(crate) async fn remove_unfinished(directory: &Path) -> io::Result<()> {
+    let unfinished = unfinished_name(directory);
     blocking(move || folder_tree::remove(&unfinished)).await
 }
 

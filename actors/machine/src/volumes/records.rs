@@ -13,7 +13,7 @@ use crate::error::MachineError;
 pub(crate) const TABLE: &str = "volume_folders";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum FolderRecord {
+pub(crate) enum DirectoryRecord {
     /// The directory was created, and has to exist.
     Expected,
     /// The directory is a copy for a new volume that may not be in the cluster store.
@@ -21,7 +21,7 @@ pub(crate) enum FolderRecord {
 }
 
 skein_model::formats! {
-    FolderRecord: "directory of a volume",
+    DirectoryRecord: "directory of a volume",
 }
 
 pub(crate) fn store_error(error: StoreError) -> MachineError {
@@ -32,16 +32,16 @@ pub(crate) fn store_error(error: StoreError) -> MachineError {
 ///
 /// # Errors
 /// A message with the remedy.
-pub(crate) fn check_exists(folder: &Path, volume: &str) -> Result<(), String> {
-    match folder.try_exists() {
+pub(crate) fn check_exists(directory: &Path, volume: &str) -> Result<(), String> {
+    match directory.try_exists() {
         Ok(true) => Ok(()),
         Ok(false) => Err(format!(
             "the files of volume {volume} are missing: its node has no directory {}; put a copy there, or an empty \
              directory to go on without the files",
-            folder.display()
+            directory.display()
         )),
         Err(error) => {
-            Err(format!("the directory {} of volume {volume} can't be used: {error}", folder.display()))
+            Err(format!("the directory {} of volume {volume} can't be used: {error}", directory.display()))
         }
     }
 }
@@ -50,17 +50,21 @@ pub(crate) fn check_exists(folder: &Path, volume: &str) -> Result<(), String> {
 ///
 /// # Errors
 /// [`MachineError::Precondition`] if the volume has been used and its directory is missing.
-pub(crate) async fn create_or_check(store: &Store, folder: &Path, volume: &str) -> Result<(), MachineError> {
-    let record = store.get::<FolderRecord>(TABLE, volume).await.map_err(store_error)?;
+pub(crate) async fn create_or_check(
+    store: &Store,
+    directory: &Path,
+    volume: &str,
+) -> Result<(), MachineError> {
+    let record = store.get::<DirectoryRecord>(TABLE, volume).await.map_err(store_error)?;
     if record.is_some() {
-        check_exists(folder, volume).map_err(MachineError::Precondition)?;
+        check_exists(directory, volume).map_err(MachineError::Precondition)?;
     } else {
-        files::create(folder).await.map_err(|error| {
+        files::create(directory).await.map_err(|error| {
             MachineError::Unavailable(format!("the directory of volume {volume} can't be created: {error}"))
         })?;
     }
-    if record == Some(FolderRecord::Expected) {
+    if record == Some(DirectoryRecord::Expected) {
         return Ok(());
     }
-    store.put(TABLE, volume, &FolderRecord::Expected).await.map_err(store_error)
+    store.put(TABLE, volume, &DirectoryRecord::Expected).await.map_err(store_error)
 }

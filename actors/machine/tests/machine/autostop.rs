@@ -4,15 +4,15 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use skein_cluster::{BoxFuture, SnapshotReader, published_snapshot};
+use skein_cluster::{BoxFuture, ClusterViewReader, published_view};
 use skein_machine::autostop::{
     AutostopConfig, Demands, LocalAutostop, RemoteMachines, RemoteStartError, demands, run,
 };
+use skein_model::cluster_view::{Changes, ClusterView, fold};
 use skein_model::load::Permit;
 use skein_model::machine::MachineState;
 use skein_model::machine::MachineState::{Started, Stopped, Suspended};
 use skein_model::record::MachineRecord;
-use skein_model::snapshot::{Changes, Snapshot, fold};
 use skein_model::{AppId, MachineId, NodeNumber};
 use skein_routing::autostop::IdleAction;
 use skein_routing::autostop::decider::decides;
@@ -79,14 +79,14 @@ impl World {
 
     /// Decides nothing until `resume` is notified, so that a test can make a new Machine busy before it is stopped.
     fn paused(node: Node, remote_machines: Vec<(u32, MachineRecord)>) -> Self {
-        let (publisher, reader) = published_snapshot::channel(Snapshot::default());
+        let (publisher, reader) = published_view::channel(ClusterView::default());
         let mut records = node.machines.records();
         let machines = node.machines.clone();
         let mut tasks = JoinSet::new();
         tasks.spawn(async move {
-            let mut snapshot = Snapshot::default();
+            let mut cluster_view = ClusterView::default();
             let mut version = 0;
-            let registry = Arc::new(testing::apps(&[7]));
+            let cluster_store = Arc::new(testing::apps(&[7]));
             loop {
                 version += 1;
                 let own: Vec<MachineRecord> = records.borrow_and_update().values().cloned().collect();
@@ -100,9 +100,10 @@ impl World {
                 });
                 let nodes = [testing::facts(testing::node(1, "iad"), version, own)];
                 let nodes = nodes.into_iter().chain(others).collect();
-                let registry = Some((1, Arc::clone(&registry)));
-                snapshot = fold(&snapshot, Changes { now_ms: version, registry, nodes, configs });
-                publisher.publish(snapshot.clone());
+                let cluster_store = Some((1, Arc::clone(&cluster_store)));
+                cluster_view =
+                    fold(&cluster_view, Changes { now_ms: version, cluster_store, nodes, configs });
+                publisher.publish(cluster_view.clone());
                 if records.changed().await.is_err() {
                     return;
                 }
@@ -114,7 +115,7 @@ impl World {
         let config =
             AutostopConfig { node: OWN, region: "iad".parse().unwrap(), interval: INTERVAL, batch: 1 };
         let remote = Arc::clone(&others);
-        let reader: SnapshotReader = reader;
+        let reader: ClusterViewReader = reader;
         let resume = Arc::new(Notify::new());
         let resumed = Arc::clone(&resume);
         tasks.spawn(async move {
@@ -318,9 +319,10 @@ async fn autostop_also_stops_machines_of_other_nodes() {
             testing::facts(testing::node(1, "iad"), 1, [template.clone()]),
             testing::facts(testing::node(*other, "iad"), 1, [remote_machine.clone()]),
         ];
-        let registry = Some((1, Arc::new(testing::apps(&[7]))));
-        let snapshot = fold(&Snapshot::default(), Changes { registry, nodes, ..Changes::default() });
-        decides(OWN, &snapshot.apps[&template.app], "iad".parse().unwrap(), &snapshot)
+        let cluster_store = Some((1, Arc::new(testing::apps(&[7]))));
+        let cluster_view =
+            fold(&ClusterView::default(), Changes { cluster_store, nodes, ..Changes::default() });
+        decides(OWN, &cluster_view.apps[&template.app], "iad".parse().unwrap(), &cluster_view)
     };
     let other = (2..100).find(decides_with).unwrap();
     let world = World::new(vec![(other, remote_machine.clone())]).await;

@@ -91,16 +91,16 @@ async fn app_starts_in_its_working_directory_wherever_that_is() {
     let Some(node) = node().await else { return };
     node.end().await;
     for parent in ["/tmp", "/dev/shm", "/run", "/var/tmp"] {
-        let folder = tempfile::tempdir_in(parent).unwrap();
-        fs::write(folder.path().join("server.js"), "hello\n").unwrap();
-        make_readable_by_all_users(folder.path());
+        let directory = tempfile::tempdir_in(parent).unwrap();
+        fs::write(directory.path().join("server.js"), "hello\n").unwrap();
+        make_readable_by_all_users(directory.path());
         let dir = tempfile::tempdir().unwrap();
-        let working_dir = folder.path().to_owned();
+        let working_dir = directory.path().to_owned();
         let settings = MachinesConfig { working_dir, isolation: Isolation::Netns, ..settings(dir.path()) };
         let node = Node::start(dir, settings).await;
         let id = machine(&node, json!({})).await;
         let output = run(&node, id, "pwd; cat server.js").await;
-        assert_eq!(output, format!("{}\nhello\n", folder.path().display()));
+        assert_eq!(output, format!("{}\nhello\n", directory.path().display()));
         node.end().await;
     }
 }
@@ -193,10 +193,10 @@ async fn launch_error(node: &Node, config: Value) -> String {
 }
 
 /// A directory in `parent` that every user may read.
-fn public_folder(parent: &str) -> TempDir {
-    let folder = tempfile::tempdir_in(parent).unwrap();
-    make_readable_by_all_users(folder.path());
-    folder
+fn public_directory(parent: &str) -> TempDir {
+    let directory = tempfile::tempdir_in(parent).unwrap();
+    make_readable_by_all_users(directory.path());
+    directory
 }
 
 #[tokio::test]
@@ -212,14 +212,14 @@ async fn volume_is_not_mounted_where_machine_init_uses_files() {
 #[tokio::test]
 async fn mount_path_does_not_lead_through_a_link_that_a_machine_can_make() {
     let Some(node) = node().await else { return };
-    let shared = public_folder("/var/tmp");
-    let target = public_folder("/var/tmp");
-    let in_shared_folder = shared.path().join("link/new");
-    for paths in [&[in_shared_folder.as_path()][..], &[Path::new("/data"), Path::new("/data/link/new")]] {
+    let shared = public_directory("/var/tmp");
+    let target = public_directory("/var/tmp");
+    let in_shared_directory = shared.path().join("link/new");
+    for paths in [&[in_shared_directory.as_path()][..], &[Path::new("/data"), Path::new("/data/link/new")]] {
         let config = mounting(&node, paths);
-        for folder in [shared.path(), &node.dir.path().join("volumes").join("vol_0")] {
-            if !folder.join("link").is_symlink() {
-                symlink(target.path(), folder.join("link")).unwrap();
+        for directory in [shared.path(), &node.dir.path().join("volumes").join("vol_0")] {
+            if !directory.join("link").is_symlink() {
+                symlink(target.path(), directory.join("link")).unwrap();
             }
         }
         let error = launch_error(&node, config).await;
@@ -232,8 +232,8 @@ async fn mount_path_does_not_lead_through_a_link_that_a_machine_can_make() {
 #[tokio::test]
 async fn mount_points_are_created_in_the_machine_or_in_its_volumes_only() {
     let Some(node) = node().await else { return };
-    let hosts = [public_folder("/tmp"), public_folder("/var/tmp")];
-    let [in_tmp, in_var] = hosts.each_ref().map(|folder| folder.path().join("new/data"));
+    let hosts = [public_directory("/tmp"), public_directory("/var/tmp")];
+    let [in_tmp, in_var] = hosts.each_ref().map(|directory| directory.path().join("new/data"));
     // `/var/run` is a link of the system on most hosts.
     let paths = [Path::new("/data/a/b"), Path::new("/data"), Path::new("/var/run/data"), &in_tmp, &in_var];
     let id = machine(&node, mounting(&node, &paths)).await;
@@ -242,19 +242,19 @@ async fn mount_points_are_created_in_the_machine_or_in_its_volumes_only() {
         assert!(node.dir.path().join("volumes").join(format!("vol_{number}/file")).exists(), "{path:?}");
     }
     assert_eq!(run(&node, id, "touch /data/a/file").await, "");
-    assert!(hosts.iter().all(|folder| !folder.path().join("new").exists()));
+    assert!(hosts.iter().all(|directory| !directory.path().join("new").exists()));
     node.end().await;
 }
 
 #[tokio::test]
-async fn mount_point_in_a_closed_folder_does_not_reveal_its_files() {
+async fn mount_point_in_a_closed_directory_does_not_reveal_its_files() {
     let Some(node) = node().await else { return };
-    let open = public_folder("/var/tmp");
-    let closed = public_folder("/var/tmp");
+    let open = public_directory("/var/tmp");
+    let closed = public_directory("/var/tmp");
     fs::set_permissions(closed.path(), fs::Permissions::from_mode(0o700)).unwrap();
-    let paths = [&open, &closed].map(|folder| {
-        fs::write(folder.path().join("file"), "").unwrap();
-        folder.path().join("data")
+    let paths = [&open, &closed].map(|directory| {
+        fs::write(directory.path().join("file"), "").unwrap();
+        directory.path().join("data")
     });
     let id = machine(&node, mounting(&node, &[&paths[0], &paths[1]])).await;
     assert_eq!(run(&node, id, &format!("ls {}", open.path().display())).await, "data\nfile\n");

@@ -42,7 +42,7 @@ fn volume(number: u8) -> Volume {
     }
 }
 
-fn folder(node: &Node, number: u8) -> PathBuf {
+fn directory(node: &Node, number: u8) -> PathBuf {
     node.dir.path().join("volumes").join(id(number).as_str())
 }
 
@@ -58,14 +58,14 @@ async fn node() -> Node {
 }
 
 #[tokio::test]
-async fn missing_files_are_an_error_and_never_an_empty_folder() {
+async fn missing_files_are_an_error_and_never_an_empty_directory() {
     let node = node().await;
     let machine = node.create(config("exec sleep 1000", 1)).await.id;
     node.wait_for_state(machine, MachineState::Started).await;
     let snapshot = node.machines.create_snapshot(&volume(1)).await.unwrap().id;
     node.machines.stop(machine, None, None).await.unwrap();
     node.wait_for_state(machine, MachineState::Stopped).await;
-    fs::remove_dir(folder(&node, 1)).unwrap();
+    fs::remove_dir(directory(&node, 1)).unwrap();
     fs::remove_dir(node.dir.path().join("snapshots").join(snapshot.as_str())).unwrap();
     let node = Node::on(node.end().await).await;
 
@@ -83,10 +83,10 @@ async fn missing_files_are_an_error_and_never_an_empty_folder() {
         node.machines.wait(machine, MachineState::Started, TEST_TIMEOUT).await.unwrap_err(),
         id(1).as_str(),
     );
-    assert!(!folder(&node, 1).exists() && !folder(&node, 2).exists());
+    assert!(!directory(&node, 1).exists() && !directory(&node, 2).exists());
 
     // The operator gives up the files.
-    fs::create_dir(folder(&node, 1)).unwrap();
+    fs::create_dir(directory(&node, 1)).unwrap();
     node.machines.start_machine(machine).await.unwrap();
     node.wait_for_state(machine, MachineState::Started).await;
     node.end().await;
@@ -101,7 +101,7 @@ async fn store_of_an_older_release_tells_unused_volumes_from_lost_ones() {
     node.machines.create(never_started).await.unwrap();
     node.machines.create_snapshot(&volume(3)).await.unwrap();
     for number in [1, 2] {
-        fs::remove_dir(folder(&node, number)).unwrap();
+        fs::remove_dir(directory(&node, number)).unwrap();
     }
     let dir = node.end().await;
     let store = Store::open(&dir.path().join("machines.redb")).unwrap();
@@ -111,7 +111,7 @@ async fn store_of_an_older_release_tells_unused_volumes_from_lost_ones() {
     drop(store);
 
     let node = Node::on(dir).await;
-    fs::remove_dir(folder(&node, 3)).unwrap();
+    fs::remove_dir(directory(&node, 3)).unwrap();
     for (number, is_lost) in [(1, true), (2, false), (3, true)] {
         assert_eq!(node.machines.create_snapshot(&volume(number)).await.is_err(), is_lost, "volume {number}");
     }
@@ -155,7 +155,7 @@ async fn volume_is_in_use_until_the_process_that_has_it_has_ended() {
     node.wait_for_state(machine, MachineState::Destroyed).await;
     let unused = node.machines.lock_unused_volume(&id(1)).await.unwrap();
     node.machines.remove_volume(unused).await.unwrap();
-    assert!(!folder(&node, 1).exists());
+    assert!(!directory(&node, 1).exists());
     node.end().await;
 }
 
@@ -175,9 +175,9 @@ async fn command_does_not_run_while_the_machine_is_paused_for_a_copy() {
     let error = copying.await.unwrap().unwrap_err();
 
     assert!(error.to_string().contains("is paused"), "{error}");
-    assert!(!folder(&node, 1).join("file").exists());
+    assert!(!directory(&node, 1).join("file").exists());
     node.machines.exec(machine, exec).await.unwrap();
-    assert!(folder(&node, 1).join("file").exists());
+    assert!(directory(&node, 1).join("file").exists());
     node.end().await;
 }
 
@@ -188,7 +188,7 @@ async fn leftovers_of_interrupted_copies_are_found_after_a_restart() {
     let undecided = node.machines.fork_volume(&id(1), &id(3), APP).await.unwrap();
     assert!(node.machines.abandoned_copies().await.unwrap().is_empty(), "its call still works on it");
     drop(undecided);
-    fs::create_dir_all(folder(&node, 4).with_extension("part").join("half")).unwrap();
+    fs::create_dir_all(directory(&node, 4).with_extension("part").join("half")).unwrap();
     let node = Node::on(node.end().await).await;
 
     node.machines.remove_unfinished_copies().await.unwrap();
@@ -198,36 +198,36 @@ async fn leftovers_of_interrupted_copies_are_found_after_a_restart() {
     let entries = fs::read_dir(node.dir.path().join("volumes")).unwrap();
     let mut left: Vec<PathBuf> = entries.map(|entry| entry.unwrap().path()).collect();
     left.sort();
-    assert_eq!(left, [folder(&node, 1), folder(&node, 2)]);
+    assert_eq!(left, [directory(&node, 1), directory(&node, 2)]);
     node.end().await;
 }
 
 #[tokio::test]
 async fn snapshot_that_cannot_be_removed_does_not_keep_the_others() {
     let node = node().await;
-    let mut folders = Vec::new();
+    let mut directories = Vec::new();
     for _ in 0..3 {
         node.machines.create_snapshot(&volume(1)).await.unwrap();
     }
     for snapshot in node.machines.snapshots(&id(1)).await.unwrap() {
-        folders.push(node.dir.path().join("snapshots").join(snapshot.id.as_str()));
+        directories.push(node.dir.path().join("snapshots").join(snapshot.id.as_str()));
     }
-    let Some(_obstacle) = Immutable::new(folders[0].clone()) else {
+    let Some(_obstacle) = Immutable::new(directories[0].clone()) else {
         return testing::skipped("snapshot that can't be removed", "chattr +i does not work here");
     };
     let error = node.machines.remove_old_snapshots(|_| true).await.unwrap_err();
-    assert!(error.to_string().contains(folders[0].file_name().unwrap().to_str().unwrap()), "{error}");
+    assert!(error.to_string().contains(directories[0].file_name().unwrap().to_str().unwrap()), "{error}");
     assert_eq!(node.machines.snapshots(&id(1)).await.unwrap().len(), 1);
-    assert!(!folders[1].exists() && !folders[2].exists());
+    assert!(!directories[1].exists() && !directories[2].exists());
 }
 
 /// A directory that not even root can remove, until this is dropped.
 struct Immutable(PathBuf);
 
 impl Immutable {
-    fn new(folder: PathBuf) -> Option<Self> {
-        let folder = Self(folder);
-        folder.chattr("+i").then_some(folder)
+    fn new(directory: PathBuf) -> Option<Self> {
+        let directory = Self(directory);
+        directory.chattr("+i").then_some(directory)
     }
 
     fn chattr(&self, change: &str) -> bool {

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use skein_cluster::{BoxFuture, Tasks};
 use skein_model::facts::{Facts, Scope, Settings, Token};
 use skein_model::{OrgId, TokenId};
-use skein_storage::registry::{RaftTransport, RegistryConfig};
+use skein_storage::cluster_store::{ClusterStoreConfig, RaftTransport};
 use ulid::Ulid;
 
 use super::*;
@@ -63,19 +63,19 @@ fn bootstrap_commands() -> Vec<Command> {
 }
 
 /// Opens the cluster store of a single node in `dir`, and creates the cluster in it.
-async fn old_cluster(dir: &Path) -> RaftRegistry {
-    let config = RegistryConfig::new(NODE, dir.join("registry"));
-    let registry = RaftRegistry::open(config, Arc::new(NoPeers), &Tasks::current()).await.unwrap();
-    registry.bootstrap(bootstrap_commands()).await.unwrap();
-    registry
+async fn old_cluster(dir: &Path) -> RaftStore {
+    let config = ClusterStoreConfig::new(NODE, dir.join("registry"));
+    let cluster_store = RaftStore::open(config, Arc::new(NoPeers), &Tasks::current()).await.unwrap();
+    cluster_store.bootstrap(bootstrap_commands()).await.unwrap();
+    cluster_store
 }
 
 /// Runs the task that creates missing CAs, until the cluster store's state satisfies `condition`.
-async fn run_until(registry: &RaftRegistry, data_key: &DataKey, condition: impl Fn(&Facts) -> bool) {
-    let mut states = registry.watch();
+async fn run_until(cluster_store: &RaftStore, data_key: &DataKey, condition: impl Fn(&Facts) -> bool) {
+    let mut states = cluster_store.watch();
     let satisfied = tokio::time::timeout(TIMEOUT, states.wait_for(|(_, state)| condition(state)));
     tokio::select! {
-        () = run(registry.clone(), NODE, (None, data_key.clone()), CancellationToken::new()) => panic!("the task has ended"),
+        () = run(cluster_store.clone(), NODE, (None, data_key.clone()), CancellationToken::new()) => panic!("the task has ended"),
         result = satisfied => drop(result.expect("the CA is created in time").unwrap()),
     }
 }
@@ -84,20 +84,20 @@ async fn run_until(registry: &RaftRegistry, data_key: &DataKey, condition: impl 
 async fn missing_app_authority_is_created_and_never_replaced() {
     let dir = tempfile::tempdir().unwrap();
     let data_key = DataKey::generate();
-    let registry = old_cluster(dir.path()).await;
-    assert!(registry.state().app_authority().is_none());
+    let cluster_store = old_cluster(dir.path()).await;
+    assert!(cluster_store.state().app_authority().is_none());
 
-    run_until(&registry, &data_key, |state| state.app_authority().is_some()).await;
+    run_until(&cluster_store, &data_key, |state| state.app_authority().is_some()).await;
 
-    let first = registry.state().app_authority().cloned().unwrap();
+    let first = cluster_store.state().app_authority().cloned().unwrap();
     assert!(RootCa::decrypt(&first, &data_key).is_ok(), "the data key decrypts the CA's private key");
-    create_authority(&registry, app_authority_command(BASE_DOMAIN, None, &data_key)).await;
+    create_authority(&cluster_store, app_authority_command(BASE_DOMAIN, None, &data_key)).await;
     assert_eq!(
-        registry.state().app_authority(),
+        cluster_store.state().app_authority(),
         Some(&first),
         "a second attempt to create it changes nothing"
     );
-    registry.shutdown().await;
+    cluster_store.shutdown().await;
 }
 
 /// The format level is the version of the cluster store's data format that all nodes can read. Versions that know only
@@ -106,12 +106,12 @@ async fn missing_app_authority_is_created_and_never_replaced() {
 async fn private_authority_is_not_created_until_format_level_2() {
     let dir = tempfile::tempdir().unwrap();
     let data_key = DataKey::generate();
-    let registry = old_cluster(dir.path()).await;
-    run_until(&registry, &data_key, |state| state.app_authority().is_some()).await;
-    assert!(registry.state().private_authority().is_none());
+    let cluster_store = old_cluster(dir.path()).await;
+    run_until(&cluster_store, &data_key, |state| state.app_authority().is_some()).await;
+    assert!(cluster_store.state().private_authority().is_none());
 
-    registry.propose(Command::RaiseLevel { level: 2 }).await.unwrap();
+    cluster_store.propose(Command::RaiseLevel { level: 2 }).await.unwrap();
 
-    run_until(&registry, &data_key, |state| state.private_authority().is_some()).await;
-    registry.shutdown().await;
+    run_until(&cluster_store, &data_key, |state| state.private_authority().is_some()).await;
+    cluster_store.shutdown().await;
 }

@@ -15,7 +15,7 @@ use skein_model::record::MachineRecord;
 use skein_model::sixpn::PrivateAddress;
 use skein_model::{AppId, MachineId, NodeNumber, Random as _};
 use skein_progress as progress;
-use skein_storage::registry::Registry as _;
+use skein_storage::cluster_store::ClusterStore as _;
 use skein_wireguard::PacketRouter;
 use tokio_util::sync::CancellationToken;
 
@@ -39,7 +39,7 @@ struct Assignments {
 /// Runs until cancelled.
 pub(crate) async fn run(egress: Egress, machines: Machines, router: PacketRouter, cancel: CancellationToken) {
     let mut records = machines.records();
-    let mut states = egress.registry.watch();
+    let mut states = egress.cluster_store.watch();
     let mut previous = Assignments::default();
     loop {
         let known = records.borrow_and_update().clone();
@@ -56,7 +56,7 @@ pub(crate) async fn run(egress: Egress, machines: Machines, router: PacketRouter
         }
         for command in commands {
             if let Err(error) =
-                progress::attempt("store an assignment", egress.registry.propose(command)).await
+                progress::attempt("store an assignment", egress.cluster_store.propose(command)).await
             {
                 tracing::debug!(%error, "a change of static egress addresses was not stored; it is retried");
             }

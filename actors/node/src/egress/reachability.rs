@@ -12,7 +12,7 @@ use skein_model::facts::{EgressPair, Facts};
 use skein_model::wire::{EgressOffer, Query};
 use skein_model::{MachineId, NodeNumber, codec};
 use skein_progress as progress;
-use skein_storage::registry::Registry as _;
+use skein_storage::cluster_store::ClusterStore as _;
 use tokio_util::sync::CancellationToken;
 
 use super::Egress;
@@ -22,7 +22,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Runs until cancelled. Costs nothing while no Machine of this node has static addresses.
 pub(crate) async fn run(egress: Egress, machines: Machines, cancel: CancellationToken) {
-    let mut states = egress.registry.watch();
+    let mut states = egress.cluster_store.watch();
     let mut unreachable = BTreeSet::new();
     loop {
         let (_, facts) = states.borrow_and_update().clone();

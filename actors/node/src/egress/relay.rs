@@ -13,7 +13,7 @@ use skein_model::policy::Transport;
 use skein_model::wire::{Frame, Outbound, OutboundDatagrams, RefuseReason, Refused};
 use skein_model::{MachineId, NodeNumber, codec};
 use skein_splice::splice;
-use skein_storage::registry::Registry as _;
+use skein_storage::cluster_store::ClusterStore as _;
 use skein_wireguard::UdpFlow;
 
 use super::{Egress, OutsideConnection};
@@ -51,7 +51,7 @@ impl Egress {
         node: NodeNumber,
         flow: OutboundDatagrams,
     ) -> io::Result<Box<dyn UdpFlow>> {
-        let (opened, framing) = if self.registry.state().level() >= DATAGRAMS_LEVEL {
+        let (opened, framing) = if self.cluster_store.state().level() >= DATAGRAMS_LEVEL {
             (self.backhaul.open_datagrams(node, flow, OPEN_TIMEOUT).await, Framing::Events)
         } else if flow.is_service {
             return Err(io::ErrorKind::Unsupported.into());
@@ -110,7 +110,7 @@ impl Egress {
     /// The pair of this node that a Machine of `peer` has. The cluster store of this node may learn of it later than that of
     /// the Machine's node.
     async fn own_pair(&self, peer: NodeNumber, machine: MachineId) -> Option<AddressPair> {
-        let mut states = self.registry.watch();
+        let mut states = self.cluster_store.watch();
         let is_known = states.wait_for(|(_, state)| {
             let assigned = state.egress_assignment(machine).is_some_and(|assignment| assignment.node == peer);
             assigned && state.egress_of_machine(machine).is_some_and(|pair| pair.node == self.own)

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use skein_clock as clock;
-use skein_cluster::{Backhaul, SnapshotReader};
+use skein_cluster::{Backhaul, ClusterViewReader};
 use skein_events::{Entry, Event};
 use skein_machine::Machines;
 use skein_model::event::{KnownFault, Link, TraceKind};
@@ -28,7 +28,7 @@ const MAX_EVENTS_PER_MACHINE: usize = 24;
 pub(crate) struct CauseFinder {
     pub(crate) events: Events,
     pub(crate) number: NodeNumber,
-    pub(crate) reader: SnapshotReader,
+    pub(crate) reader: ClusterViewReader,
     pub(crate) backhaul: Backhaul,
     pub(crate) machines: Machines,
 }
@@ -75,9 +75,9 @@ impl CauseFinder {
             by_node.entry(node).or_default().insert(machine);
         }
         let mut entries = self.own_events(&Vec::from_iter(by_node.remove(&self.number).unwrap_or_default()));
-        let snapshot = self.reader.load();
+        let cluster_view = self.reader.load();
         by_node.retain(|node, _| {
-            facts.level() >= EVENTS_LEVEL && snapshot.nodes.get(node).is_some_and(|node| node.alive)
+            facts.level() >= EVENTS_LEVEL && cluster_view.nodes.get(node).is_some_and(|node| node.alive)
         });
         let mut queries = JoinSet::new();
         for (node, machines) in by_node {

@@ -2,14 +2,14 @@
 
 use skein_events::EventKind;
 use skein_model::{NodeName, NodeNumber};
-use skein_storage::registry::RaftRegistry;
+use skein_storage::cluster_store::RaftStore;
 
-pub(super) async fn watch(registry: &RaftRegistry, own: NodeNumber, name: &NodeName) {
-    let mut leader = registry.status().leader;
+pub(super) async fn watch(cluster_store: &RaftStore, own: NodeNumber, name: &NodeName) {
+    let mut leader = cluster_store.status().leader;
     let mut last_leader = leader;
     let mut vacant_since_us = None;
     loop {
-        leader = registry.next_leader(leader).await;
+        leader = cluster_store.next_leader(leader).await;
         let Some(elected) = leader else {
             vacant_since_us = Some(skein_events::now_us());
             continue;
@@ -17,7 +17,7 @@ pub(super) async fn watch(registry: &RaftRegistry, own: NodeNumber, name: &NodeN
         let since_us = vacant_since_us.take();
         let previous = last_leader.replace(elected).filter(|previous| *previous != own);
         if elected == own {
-            let facts = registry.state();
+            let facts = cluster_store.state();
             let mut event =
                 skein_events::event(EventKind::Election, format!("{name} leads the cluster store"));
             event.nodes.extend(previous.and_then(|previous| Some(facts.node(previous)?.name.clone())));

@@ -17,7 +17,7 @@ const SLACK_BYTES: usize = 1 << 20;
 
 #[derive(Debug)]
 pub(super) struct EventFile {
-    folder: PathBuf,
+    directory: PathBuf,
     /// `None` after a start and after a failure, when the end of the file is unknown. Locked while the file is written.
     written: Mutex<Option<Written>>,
 }
@@ -40,9 +40,9 @@ fn encode(entries: &[Arc<Entry>]) -> io::Result<Vec<u8>> {
 
 impl EventFile {
     /// Lines that a crash has damaged are left out.
-    pub(super) fn open(folder: &Path) -> (Self, Journal) {
+    pub(super) fn open(directory: &Path) -> (Self, Journal) {
         let mut journal = Journal::default();
-        match fs::read(folder.join(NAME)) {
+        match fs::read(directory.join(NAME)) {
             Ok(text) => {
                 let entries =
                     text.split(|byte| *byte == b'\n').filter_map(|line| serde_json::from_slice(line).ok());
@@ -51,14 +51,14 @@ impl EventFile {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => tracing::warn!(%error, "the events of earlier runs can't be read"),
         }
-        (Self { folder: folder.to_owned(), written: Mutex::default() }, journal)
+        (Self { directory: directory.to_owned(), written: Mutex::default() }, journal)
     }
 
     /// `after` returns the entries of the journal above a number. Blocks.
     pub(super) fn save(&self, after: impl Fn(u64) -> Vec<Arc<Entry>>) -> io::Result<()> {
         let mut written = self.written.lock().unwrap_or_else(PoisonError::into_inner);
-        folder_tree::Disk::at(&self.folder)?.check_room(0)?;
-        let path = self.folder.join(NAME);
+        folder_tree::Disk::at(&self.directory)?.check_room(0)?;
+        let path = self.directory.join(NAME);
         if let Some(Written { last_number, room }) = written.take() {
             let new = after(last_number);
             let text = encode(&new)?;
@@ -90,8 +90,8 @@ mod tests {
 
     #[test]
     fn file_stays_bounded_and_survives_a_torn_line() {
-        let folder = tempfile::tempdir().unwrap();
-        let (file, mut journal) = EventFile::open(folder.path());
+        let directory = tempfile::tempdir().unwrap();
+        let (file, mut journal) = EventFile::open(directory.path());
         for _ in 0..100 {
             for _ in 0..100 {
                 let event = skein_events::event(EventKind::Backup, "x".repeat(400));
@@ -99,10 +99,10 @@ mod tests {
             }
             file.save(|after| journal.after(after)).unwrap();
         }
-        let path = folder.path().join(NAME);
+        let path = directory.path().join(NAME);
         File::options().append(true).open(&path).unwrap().write_all(b"{\"number\":").unwrap();
 
         assert!(path.metadata().unwrap().len() < 2 << 20);
-        assert!(EventFile::open(folder.path()).1.after(0) == journal.after(0));
+        assert!(EventFile::open(directory.path()).1.after(0) == journal.after(0));
     }
 }

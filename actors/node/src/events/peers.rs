@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use skein_clock as clock;
-use skein_cluster::{Backhaul, SnapshotReader};
+use skein_cluster::{Backhaul, ClusterViewReader};
 use skein_events::{Event, EventKind, SpanRef};
 use skein_model::suspicion::Proximity as _;
 use skein_model::suspicion::SILENCE;
@@ -95,7 +95,7 @@ impl Absences {
     }
 }
 
-pub(super) async fn watch(name: &NodeName, own: NodeNumber, reader: &SnapshotReader, backhaul: &Backhaul) {
+pub(super) async fn watch(name: &NodeName, own: NodeNumber, reader: &ClusterViewReader, backhaul: &Backhaul) {
     let proximity = backhaul.proximity();
     let mut versions = reader.watch();
     let mut absences = Absences {
@@ -106,8 +106,8 @@ pub(super) async fn watch(name: &NodeName, own: NodeNumber, reader: &SnapshotRea
     };
     loop {
         versions.borrow_and_update();
-        let snapshot = reader.load();
-        let others = || snapshot.nodes.iter().filter(|(number, _)| **number != own);
+        let cluster_view = reader.load();
+        let others = || cluster_view.nodes.iter().filter(|(number, _)| **number != own);
         let peers: Vec<Peer> = others()
             .map(|(number, node)| Peer {
                 name: node.record.name.clone(),
@@ -118,11 +118,11 @@ pub(super) async fn watch(name: &NodeName, own: NodeNumber, reader: &SnapshotRea
         absences.observe(&peers, skein_events::now_us()).into_iter().for_each(skein_events::emit);
         let next_suspicion = others().filter_map(|(number, _)| proximity.suspect_in(*number)).min();
         // A large cluster saves the wake-up for that while no answer is overdue, at the price of a later event.
-        let is_quiet =
-            snapshot.registry.is_large_cluster() && next_suspicion.is_some_and(|wait| wait > SILENCE);
+        let is_quiet = cluster_view.cluster_store.is_large_cluster()
+            && next_suspicion.is_some_and(|wait| wait > SILENCE);
         // The return of a dead peer changes the cluster view.
         let is_anyone_suspect = peers.iter().any(|peer| peer.is_suspect && peer.is_alive);
-        drop(snapshot);
+        drop(cluster_view);
         tokio::select! {
             changed = versions.changed() => if changed.is_err() { return std::future::pending().await },
             () = tokio::time::sleep(next_suspicion.unwrap_or_default()), if next_suspicion.is_some() && !is_quiet => {}

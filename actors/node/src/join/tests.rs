@@ -10,7 +10,7 @@ use skein_cluster::identity::{Identity, NodeKey};
 use skein_model::facts::{JoinToken, Scope, Settings, Token};
 use skein_model::wire::NodeVersions;
 use skein_model::{NodeNumber, OrgId, TokenId};
-use skein_storage::registry::{RaftTransport, Registry as _, RegistryConfig};
+use skein_storage::cluster_store::{ClusterStore as _, ClusterStoreConfig, RaftTransport};
 use tokio::sync::watch;
 use tokio::time::Instant;
 use ulid::Ulid;
@@ -21,14 +21,14 @@ use super::*;
 #[derive(Clone)]
 struct Wire {
     from: NodeNumber,
-    registries: Arc<Mutex<BTreeMap<NodeNumber, RaftRegistry>>>,
+    cluster_stores: Arc<Mutex<BTreeMap<NodeNumber, RaftStore>>>,
     /// Messages to nodes with a higher number wait while this is set.
     held: watch::Sender<bool>,
 }
 
 impl Wire {
-    fn registry(&self, number: NodeNumber) -> Result<RaftRegistry, String> {
-        self.registries
+    fn cluster_store(&self, number: NodeNumber) -> Result<RaftStore, String> {
+        self.cluster_stores
             .lock()
             .unwrap()
             .get(&number)
@@ -44,17 +44,17 @@ impl RaftTransport for Wire {
             if to > wire.from {
                 wire.held.subscribe().wait_for(|held| !held).await.map_err(|error| error.to_string())?;
             }
-            wire.registry(to)?.handle(wire.from, message).await
+            wire.cluster_store(to)?.handle(wire.from, message).await
         })
     }
     fn reachable(&self, to: NodeNumber) -> bool {
-        self.registry(to).is_ok()
+        self.cluster_store(to).is_ok()
     }
 }
 
 impl BarrierPeers for Wire {
     fn version(&self, node: NodeNumber, _: Instant) -> BoxFuture<'static, Result<NodeVersions, String>> {
-        let applied = self.registry(node).map(|registry| registry.applied());
+        let applied = self.cluster_store(node).map(|cluster_store| cluster_store.applied());
         Box::pin(async move { Ok(NodeVersions { node, generation: 1, version: 1, applied: applied? }) })
     }
     fn barrier(
@@ -81,17 +81,17 @@ async fn admission(
     dir: &tempfile::TempDir,
 ) -> Admission {
     let wire = Wire { from: number, ..wire.clone() };
-    let config = RegistryConfig::new(number, dir.path().join(format!("registry-{number}")));
-    let registry = RaftRegistry::open(config, Arc::new(wire.clone()), &Tasks::current()).await.unwrap();
-    wire.registries.lock().unwrap().insert(number, registry.clone());
-    let catch_up = CatchUp::new(number, registry.clone(), Arc::new(wire));
-    Admission { registry, catch_up, data_key: data_key.clone() }
+    let config = ClusterStoreConfig::new(number, dir.path().join(format!("registry-{number}")));
+    let cluster_store = RaftStore::open(config, Arc::new(wire.clone()), &Tasks::current()).await.unwrap();
+    wire.cluster_stores.lock().unwrap().insert(number, cluster_store.clone());
+    let catch_up = CatchUp::new(number, cluster_store.clone(), Arc::new(wire));
+    Admission { cluster_store, catch_up, data_key: data_key.clone() }
 }
 
 async fn founder() -> Founder {
     let dir = tempfile::tempdir().unwrap();
     let identity = Identity::create_cluster(dir.path(), "iad-1".parse().unwrap()).unwrap();
-    let wire = Wire { from: NodeNumber(1), registries: Arc::default(), held: watch::Sender::new(false) };
+    let wire = Wire { from: NodeNumber(1), cluster_stores: Arc::default(), held: watch::Sender::new(false) };
     let admission = admission(NodeNumber(1), identity.data_key(), &wire, &dir).await;
     Founder { admission, identity, wire, dir }
 }
@@ -156,7 +156,7 @@ impl Founder {
             },
             join_token(5, uses_left, clock::unix_ms() + 600_000),
         ];
-        self.admission.registry.bootstrap(commands).await.unwrap();
+        self.admission.cluster_store.bootstrap(commands).await.unwrap();
     }
 
     async fn join(&self, key: &NodeKey, secret: [u8; 32]) -> Result<JoinReply, JoinRefusal> {
@@ -164,7 +164,7 @@ impl Founder {
     }
 
     async fn close(self) {
-        self.admission.registry.shutdown().await;
+        self.admission.cluster_store.shutdown().await;
         self.dir.close().unwrap();
     }
 }
@@ -193,11 +193,11 @@ async fn repeated_join_returns_the_same_node_after_the_token_is_used_up() {
 async fn a_refused_join_writes_nothing_to_the_log() {
     let founder = founder().await;
     founder.create_cluster(1).await;
-    let registry = &founder.admission.registry;
-    registry.propose(join_token(6, 1, clock::unix_ms() - 1)).await.unwrap();
-    registry.propose(join_token(7, 0, clock::unix_ms() + 600_000)).await.unwrap();
+    let cluster_store = &founder.admission.cluster_store;
+    cluster_store.propose(join_token(6, 1, clock::unix_ms() - 1)).await.unwrap();
+    cluster_store.propose(join_token(7, 0, clock::unix_ms() + 600_000)).await.unwrap();
     let key = NodeKey::generate().unwrap();
-    let before = registry.applied();
+    let before = cluster_store.applied();
 
     let unknown_id = join(&founder.admission, &key, 99, SECRET).await.unwrap_err();
     let wrong_secret = join(&founder.admission, &key, 5, [0; 32]).await.unwrap_err();
@@ -209,9 +209,9 @@ async fn a_refused_join_writes_nothing_to_the_log() {
     assert_eq!(wrong_secret, unknown_id, "the error does not reveal which ids exist");
     assert_eq!(expired, refusal(Refusal::JoinTokenExpired));
     assert_eq!(used_up, refusal(Refusal::JoinTokenUsed));
-    assert_eq!(registry.applied(), before);
+    assert_eq!(cluster_store.applied(), before);
     founder.join(&key, SECRET).await.unwrap();
-    let written = registry.applied() - before;
+    let written = cluster_store.applied() - before;
     assert!(matches!(written, 1 | 2), "one entry for the join, and soon one for the new learner: {written}");
     founder.close().await;
 }
@@ -223,11 +223,11 @@ async fn token_made_through_another_node_is_accepted_at_once() {
     founder.join(&NodeKey::generate().unwrap(), SECRET).await.unwrap();
     let data_key = founder.identity.data_key();
     let second = admission(NodeNumber(2), data_key, &founder.wire, &founder.dir).await;
-    let mut facts = second.registry.watch();
+    let mut facts = second.cluster_store.watch();
     facts.wait_for(|(_, facts)| facts.node(NodeNumber(2)).is_some()).await.unwrap();
 
     founder.wire.held.send_replace(true);
-    founder.admission.registry.propose(join_token(8, 1, clock::unix_ms() + 600_000)).await.unwrap();
+    founder.admission.cluster_store.propose(join_token(8, 1, clock::unix_ms() + 600_000)).await.unwrap();
     let key = NodeKey::generate().unwrap();
     let joining = join(&second, &key, 8, SECRET);
     let release = async {
@@ -239,15 +239,15 @@ async fn token_made_through_another_node_is_accepted_at_once() {
     assert_eq!(joined.unwrap().number, NodeNumber(3));
 
     // Without the leader, no node can tell whether a token exists.
-    founder.wire.registries.lock().unwrap().remove(&NodeNumber(1));
+    founder.wire.cluster_stores.lock().unwrap().remove(&NodeNumber(1));
     let undecided = join(&second, &key, 99, SECRET).await.unwrap_err();
     assert!(matches!(undecided, JoinRefusal::NotNow(_)), "{undecided:?}");
-    second.registry.shutdown().await;
+    second.cluster_store.shutdown().await;
     founder.close().await;
 }
 
 #[tokio::test]
-async fn join_can_be_retried_when_the_registry_has_stopped() {
+async fn join_can_be_retried_when_the_cluster_store_has_stopped() {
     let founder = founder().await;
     let key = NodeKey::generate().unwrap();
     let unknown = founder.join(&key, SECRET).await.unwrap_err();
@@ -255,15 +255,15 @@ async fn join_can_be_retried_when_the_registry_has_stopped() {
     founder.create_cluster(1).await;
     founder.join(&key, SECRET).await.unwrap();
     // The cluster store of this member has stopped, but another member may still accept the join.
-    founder.admission.registry.shutdown().await;
+    founder.admission.cluster_store.shutdown().await;
     let stopped = founder.join(&key, SECRET).await.unwrap_err();
     assert!(matches!(stopped, JoinRefusal::NotNow(_)), "{stopped:?}");
     founder.close().await;
 }
 
 #[test]
-fn only_refusals_by_registry_rules_are_final() {
-    let minority = ProposeError::NoMajority { reached: 1, voters: 3 };
+fn only_refusals_by_cluster_store_rules_are_final() {
+    let minority = ProposeError::NoQuorum { reached: 1, voters: 3 };
     assert_eq!(join_refusal(minority.clone()), JoinRefusal::NotNow(minority.to_string()));
     assert_eq!(join_refusal(ProposeError::Timeout), JoinRefusal::NotNow(ProposeError::Timeout.to_string()));
     let taken = Refusal::NameTaken("iad-1".into());

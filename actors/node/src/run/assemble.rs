@@ -7,13 +7,13 @@ use anyhow::Context as _;
 use skein_backups::{Backups, BackupsConfig};
 use skein_cluster::gossip::Membership as _;
 use skein_cluster::publish::PublishStatus;
-use skein_cluster::{SnapshotPublisher, SnapshotReader, configs, publish};
+use skein_cluster::{ClusterViewPublisher, ClusterViewReader, configs, publish};
 use skein_dns::DnsServer;
 use skein_machine::autostop::{AutostopConfig, DemandReceiver};
 use skein_model::build::Build;
 use skein_model::key::{NodeRecord, WireGuardEndpoint};
+use skein_storage::cluster_store::ClusterStore as _;
 use skein_storage::config_cache::ConfigCache;
-use skein_storage::registry::Registry as _;
 use skein_supervise::TaskGroup;
 use tokio::sync::{mpsc, watch};
 
@@ -58,11 +58,11 @@ pub(super) async fn assemble(
     services: Services,
     build: &Build,
     api: SocketAddr,
-    (publisher, reader): (SnapshotPublisher, SnapshotReader),
+    (publisher, reader): (ClusterViewPublisher, ClusterViewReader),
     tasks: &TaskGroup,
 ) -> anyhow::Result<Assembled> {
     let Prepared { config, data_dir, regions, region, .. } = prepared;
-    let Cluster { identity, root, links, backhaul, registry, gossip, .. } = cluster;
+    let Cluster { identity, root, links, backhaul, cluster_store, gossip, .. } = cluster;
     let Services {
         dns,
         outside,
@@ -100,7 +100,8 @@ pub(super) async fn assemble(
     let (record, record_changes) = watch::channel(record);
     let publish_status = Arc::clone(&faults.publish_status);
     let outputs =
-        publish_snapshots(prepared, cluster, publisher, &reader, Arc::clone(&publish_status), tasks).await?;
+        publish_cluster_views(prepared, cluster, publisher, &reader, Arc::clone(&publish_status), tasks)
+            .await?;
 
     let mappings = Mappings::restore(edge.clone(), data_dir, config, &name).await?;
     let actors = ActorTree::new([
@@ -111,10 +112,10 @@ pub(super) async fn assemble(
     ]);
     let backups = Backups::new(BackupsConfig {
         node: number,
-        folder: data_dir.join("archives"),
-        keys_folder: data_dir.join("repositories"),
+        directory: data_dir.join("archives"),
+        keys_directory: data_dir.join("repositories"),
         data_key: identity.data_key().clone(),
-        registry: registry.clone(),
+        cluster_store: cluster_store.clone(),
         backhaul: backhaul.clone(),
         reader: reader.clone(),
         machines: machines.clone(),
@@ -128,7 +129,7 @@ pub(super) async fn assemble(
         region: *region,
         identity: Arc::clone(identity),
         reader: reader.clone(),
-        registry: registry.clone(),
+        cluster_store: cluster_store.clone(),
         machines,
         images,
         backhaul: backhaul.clone(),
@@ -171,15 +172,15 @@ pub(super) async fn assemble(
 
 /// Starts the thread that merges gossip and the cluster store into cluster views. Returns the queues for the configurations that
 /// the node fetches from other nodes.
-async fn publish_snapshots(
+async fn publish_cluster_views(
     prepared: &Prepared,
     cluster: &Cluster,
-    publisher: SnapshotPublisher,
-    reader: &SnapshotReader,
+    publisher: ClusterViewPublisher,
+    reader: &ClusterViewReader,
     status: Arc<PublishStatus>,
     tasks: &TaskGroup,
 ) -> anyhow::Result<configs::Outputs> {
-    let (to_snapshot, fetched) = mpsc::channel(CONFIG_QUEUE);
+    let (to_cluster_view, fetched) = mpsc::channel(CONFIG_QUEUE);
     let (to_cache, fetched_json) = mpsc::channel(CACHE_QUEUE);
     let cached = match ConfigCache::open(&prepared.data_dir.join("configs.redb")).await {
         Ok((cache, cached)) => {
@@ -193,7 +194,7 @@ async fn publish_snapshots(
     };
     let inputs = publish::Inputs {
         members: cluster.gossip.members(),
-        registry: cluster.registry.watch(),
+        cluster_store: cluster.cluster_store.watch(),
         cached_configs: cached,
         configs: fetched,
     };
@@ -204,5 +205,5 @@ async fn publish_snapshots(
     let runtime = runtime.context("start a runtime")?;
     let thread = std::thread::Builder::new().name("snapshots".into());
     thread.spawn(move || runtime.block_on(publishing)).context("start a thread")?;
-    Ok(configs::Outputs { snapshot: to_snapshot, cache: to_cache })
+    Ok(configs::Outputs { cluster_view: to_cluster_view, cache: to_cache })
 }

@@ -25,63 +25,70 @@ pub(super) async fn start(
     outputs: configs::Outputs,
 ) -> anyhow::Result<()> {
     let number = node.number;
-    let NodeHandle { registry, backhaul, links, gossip, .. } = node.clone();
+    let NodeHandle { cluster_store, backhaul, links, gossip, .. } = node.clone();
     supervised_task::add(root, "nodes", move |cancel| {
-        propagate::nodes(registry.clone(), number, backhaul.clone(), links.clone(), gossip.clone(), cancel)
+        propagate::nodes(
+            cluster_store.clone(),
+            number,
+            backhaul.clone(),
+            links.clone(),
+            gossip.clone(),
+            cancel,
+        )
     })
     .await?;
-    let registry = node.registry.clone();
+    let cluster_store = node.cluster_store.clone();
     let keys = (node.config.app_authority.clone(), node.identity.data_key().clone());
     supervised_task::add(root, "app authority", move |cancel| {
-        authority::run(registry.clone(), number, keys.clone(), cancel)
+        authority::run(cluster_store.clone(), number, keys.clone(), cancel)
     })
     .await?;
-    let NodeHandle { registry, backhaul, .. } = node.clone();
+    let NodeHandle { cluster_store, backhaul, .. } = node.clone();
     supervised_task::add(root, "format level", move |cancel| {
-        format_level::run(registry.clone(), number, backhaul.clone(), cancel)
+        format_level::run(cluster_store.clone(), number, backhaul.clone(), cancel)
     })
     .await?;
-    let NodeHandle { registry, identity, .. } = node.clone();
+    let NodeHandle { cluster_store, identity, .. } = node.clone();
     supervised_task::add(root, "certificate expiry", move |cancel| {
-        expiry::run(registry.clone(), Arc::clone(&identity), cancel)
+        expiry::run(cluster_store.clone(), Arc::clone(&identity), cancel)
     })
     .await?;
     if node.config.acme.app_certificates {
-        let NodeHandle { registry, reader, .. } = node.clone();
+        let NodeHandle { cluster_store, reader, .. } = node.clone();
         supervised_task::add(root, "certificates of apps", move |cancel| {
-            own_certificates::run(registry.clone(), number, reader.clone(), cancel)
+            own_certificates::run(cluster_store.clone(), number, reader.clone(), cancel)
         })
         .await?;
     }
 
     let finder = node.cause_finder();
-    let registry = node.registry.clone();
+    let cluster_store = node.cluster_store.clone();
     supervised_task::add(root, "events", move |cancel| {
-        events::task::run(finder.clone(), registry.clone(), cancel)
+        events::task::run(finder.clone(), cluster_store.clone(), cancel)
     })
     .await?;
     let keeper = node.key_keeper();
     supervised_task::add(root, "keys", move |cancel| keys::run(keeper.clone(), cancel)).await?;
-    let NodeHandle { config, registry, gossip, edges, dns, thread_delays, .. } = node.clone();
+    let NodeHandle { config, cluster_store, gossip, edges, dns, thread_delays, .. } = node.clone();
     let parts = edges::EdgeParts {
         name: node.name.clone(),
         number,
         config,
         readiness: node.readiness(),
-        registry,
+        cluster_store,
         gossip,
         edges,
         dns,
         thread_delays,
     };
     supervised_task::add(root, "edges", move |cancel| edges::run(parts.clone(), cancel)).await?;
-    let NodeHandle { machines, registry, gossip, .. } = node.clone();
+    let NodeHandle { machines, cluster_store, gossip, .. } = node.clone();
     let disk = DiskWatch {
         own: node.number,
         reader: node.reader.clone(),
         data_dir: node.config.data_dir.clone(),
         machines,
-        registry,
+        cluster_store,
         gossip,
     };
     supervised_task::add(root, "disk", move |cancel| disk.clone().run(cancel)).await?;

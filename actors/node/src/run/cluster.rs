@@ -11,7 +11,7 @@ use skein_cluster::backhaul::{Backhaul, BackhaulConfig};
 use skein_cluster::gossip::{Gossip, GossipConfig};
 use skein_cluster::identity::Identity;
 use skein_cluster::link::LinkTable;
-use skein_storage::registry::{Outdated, RaftRegistry, RegistryConfig};
+use skein_storage::cluster_store::{ClusterStoreConfig, Outdated, RaftStore};
 use skein_supervise::SupervisorMessage;
 
 use super::prepare::Prepared;
@@ -34,7 +34,7 @@ pub(super) struct Cluster {
     pub(super) cores: Cores,
     pub(super) backhaul: Backhaul,
     pub(super) transport: Arc<BackhaulTransport>,
-    pub(super) registry: RaftRegistry,
+    pub(super) cluster_store: RaftStore,
     pub(super) gossip: Gossip,
     /// Whether this node writes the first entries of the cluster store.
     pub(super) is_founder: bool,
@@ -75,11 +75,11 @@ impl Cluster {
             backhaul.proximity().assume_distances();
         }
         let transport = Arc::new(BackhaulTransport(backhaul.clone()));
-        let registry = RaftRegistry::open(
-            RegistryConfig {
+        let cluster_store = RaftStore::open(
+            ClusterStoreConfig {
                 create: fresh,
                 replace_after: Duration::from_millis(config.replace_voter_after_ms.get().into()),
-                ..RegistryConfig::new(number, data_dir.join(bootstrap::REGISTRY))
+                ..ClusterStoreConfig::new(number, data_dir.join(bootstrap::CLUSTER_STORE))
             },
             Arc::clone(&transport) as Arc<_>,
             &*supervisor,
@@ -87,21 +87,34 @@ impl Cluster {
         .await
         .context("open the cluster store")?;
         // A start of an older version, which wrote no marker file, may have been interrupted as well.
-        let is_restored = registry.outdated() == Some(Outdated::Restored);
-        let is_founder = config.bootstrap && !is_restored && (fresh || registry.state().settings().is_none());
+        let is_restored = cluster_store.outdated() == Some(Outdated::Restored);
+        let is_founder =
+            config.bootstrap && !is_restored && (fresh || cluster_store.state().settings().is_none());
         let address = config.advertised(backhaul.local_addr());
-        own_address::check_no_duplicate(&registry, &backhaul, (number, address), identity.name()).await?;
+        own_address::check_no_duplicate(&cluster_store, &backhaul, (number, address), identity.name())
+            .await?;
         // The generation changes only after the checks above, so a second process on this directory is refused before
         // it changes anything.
         let generation = next_generation(&data_dir.join("generation.json"))?;
         let mut gossip_config = GossipConfig::new(number, generation, identity.cluster_id());
         // A node that has just joined does not know the others yet.
-        let nodes = if fresh { number.0 as usize } else { registry.state().nodes().count() };
+        let nodes = if fresh { number.0 as usize } else { cluster_store.state().nodes().count() };
         if nodes > SMALL_CLUSTER {
             gossip_config.tick *= 2;
         }
         let gossip = Gossip::start(gossip_config, Arc::clone(&transport) as Arc<_>, &*supervisor);
-        Ok(Self { identity, root, table, links, cores, backhaul, transport, registry, gossip, is_founder })
+        Ok(Self {
+            identity,
+            root,
+            table,
+            links,
+            cores,
+            backhaul,
+            transport,
+            cluster_store,
+            gossip,
+            is_founder,
+        })
     }
 }
 

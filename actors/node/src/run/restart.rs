@@ -29,7 +29,7 @@ impl Handover {
         }
         let timeout = Duration::from_millis(node.config.drain_ms);
         let calls = timeout_at(Instant::now() + timeout, self.api_calls.in_flight());
-        let do_peers_wait = node.registry.state().level() >= RESTARTS_LEVEL;
+        let do_peers_wait = node.cluster_store.state().level() >= RESTARTS_LEVEL;
         let announce = async {
             if calls.await.is_err() {
                 tracing::warn!("some calls of the API did not end in time, and are cut by the restart");

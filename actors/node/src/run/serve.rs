@@ -55,7 +55,7 @@ pub(super) async fn serve(
     Api { router, tasks: api_tasks }: Api,
 ) -> anyhow::Result<NodeHandle> {
     let Prepared { config, data_dir, region, .. } = prepared;
-    let Cluster { identity, root, links, backhaul, transport, registry, gossip, .. } = cluster;
+    let Cluster { identity, root, links, backhaul, transport, cluster_store, gossip, .. } = cluster;
     let Assembled {
         node,
         record_changes,
@@ -76,10 +76,10 @@ pub(super) async fn serve(
     // The servers are set only here, so `set` cannot fail.
     let _result = outside.servers.set(NodeServers { edge: edge.clone(), api: router.clone() });
     // The peers are set before the backhaul accepts connections, so that no peer is refused as unknown.
-    propagate::apply_nodes(&registry.state(), number, backhaul, links, gossip);
+    propagate::apply_nodes(&cluster_store.state(), number, backhaul, links, gossip);
     let admission = Admission {
-        registry: registry.clone(),
-        catch_up: CatchUp::new(number, registry.clone(), Arc::clone(transport) as Arc<_>),
+        cluster_store: cluster_store.clone(),
+        catch_up: CatchUp::new(number, cluster_store.clone(), Arc::clone(transport) as Arc<_>),
         data_key: identity.data_key().clone(),
     };
     let inbound = NodeInbound { node: node.clone(), router: router.clone() };
@@ -87,7 +87,7 @@ pub(super) async fn serve(
 
     background_tasks::start(root, &node, record_changes, outputs).await?;
     let sources = health::HealthSources {
-        registry: node.registry.clone(),
+        cluster_store: node.cluster_store.clone(),
         publish_status: node.publish_status.clone(),
         edge: node.edge.clone(),
         gossip: node.gossip.clone(),
@@ -101,9 +101,9 @@ pub(super) async fn serve(
         certificates::run(acme.clone(), convergence.clone(), resolver.clone(), data_key.clone(), cancel)
     })
     .await?;
-    let snapshots = reader.clone();
+    let cluster_views = reader.clone();
     supervised_task::add(root, "autostop", move |cancel| {
-        autostop::run(autostop.clone(), snapshots.clone(), cancel)
+        autostop::run(autostop.clone(), cluster_views.clone(), cancel)
     })
     .await?;
     let feed = node.activity.clone();
@@ -131,14 +131,14 @@ pub(super) async fn serve(
             .await?;
     }
     if cluster.is_founder {
-        bootstrap::write_first_entries(registry, identity, config, address).await?;
+        bootstrap::write_first_entries(cluster_store, identity, config, address).await?;
     }
     bootstrap::remove_marker(data_dir)?;
     crate::operator_token::report_if_lost(data_dir, node.number);
-    let token_registry = registry.clone();
+    let token_cluster_store = cluster_store.clone();
     let dir = data_dir.clone();
     supervised_task::add(root, "operator token", move |cancel| {
-        crate::operator_token::run(token_registry.clone(), dir.clone(), cancel)
+        crate::operator_token::run(token_cluster_store.clone(), dir.clone(), cancel)
     })
     .await?;
     for (name, task) in api_tasks {
@@ -156,14 +156,14 @@ pub(super) async fn serve(
     if let Some(listener) = listeners.api_tls {
         api_tls::serve(listener, router.clone(), &node, &entrance, api_calls.handed_over.clone(), tasks)?;
     }
-    let entrance_registry = registry.clone();
+    let entrance_cluster_store = cluster_store.clone();
     supervised_task::add(root, "addresses for clients", move |cancel| {
-        own_address::publish_entrance(entrance_registry.clone(), entrance.clone(), cancel)
+        own_address::publish_entrance(entrance_cluster_store.clone(), entrance.clone(), cancel)
     })
     .await?;
 
-    wait_for_own_snapshot(&node).await?;
-    for line in config.ignored_keys(&registry.state(), number) {
+    wait_for_own_cluster_view(&node).await?;
+    for line in config.ignored_keys(&cluster_store.state(), number) {
         tracing::warn!("node.toml: {line}");
     }
     let startup = public::accept_clients_after_startup(
@@ -172,7 +172,7 @@ pub(super) async fn serve(
         Arc::clone(transport) as Arc<_>,
         node.edge.clone(),
     );
-    let dns = listeners.dns.serve(dns_server, registry.clone());
+    let dns = listeners.dns.serve(dns_server, cluster_store.clone());
     let shutdown = tasks.shutdown_token().clone();
     tasks.spawn(async move {
         if shutdown.run_until_cancelled(startup).await.is_some() {
@@ -207,7 +207,7 @@ pub(super) async fn serve(
 }
 
 /// Waits until the node is in its own cluster view. Before that, the API would find no place for a Machine.
-async fn wait_for_own_snapshot(node: &NodeHandle) -> anyhow::Result<()> {
+async fn wait_for_own_cluster_view(node: &NodeHandle) -> anyhow::Result<()> {
     let own = node.convergence().own_versions().await?;
     let deadline = Instant::now() + barrier::ANSWER_TIMEOUT;
     if let Err(error) = barrier::wait_until_seen(&node.reader, &[own], deadline).await {

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use anyhow::Context as _;
 use skein_cluster::certificates::ClusterCertificates;
 use skein_cluster::identity::DataKey;
-use skein_cluster::{SnapshotReader, local};
+use skein_cluster::{ClusterViewReader, local};
 use skein_dns::{Dns, DnsServer};
 use skein_edge::{Edge, EdgeConfig, TicketSecret};
 use skein_images::{Images, ImagesConfig};
@@ -79,11 +79,11 @@ impl Services {
         prepared: &Prepared,
         cluster: &Cluster,
         Inputs { store, wireguard, socks_port, otlp, cgroups, events }: Inputs,
-        reader: &SnapshotReader,
+        reader: &ClusterViewReader,
         tasks: &TaskGroup,
     ) -> anyhow::Result<Self> {
         let Prepared { config, data_dir, regions, region, .. } = prepared;
-        let Cluster { identity, backhaul, registry, gossip, .. } = cluster;
+        let Cluster { identity, backhaul, cluster_store, gossip, .. } = cluster;
         let number = identity.number();
         let name = identity.name();
         let (local_publisher, local_reader) = local::channel();
@@ -98,14 +98,14 @@ impl Services {
                 node: name.clone(),
                 region: *region,
                 local: local_reader.clone(),
-                registry: registry.clone(),
+                cluster_store: cluster_store.clone(),
             };
             MachineTelemetry::new(exporter, listener, machines, identity.data_key())
         });
         let dns_server = DnsServer::start(&cluster.root, dns.clone()).await?;
         let egress = Egress {
             own: number,
-            registry: registry.clone(),
+            cluster_store: cluster_store.clone(),
             backhaul: backhaul.clone(),
             pool: config.egress_addresses.pairs().into(),
             isolation,
@@ -127,8 +127,8 @@ impl Services {
         };
         let api_sockets = MachineApiSockets {
             roots: TrustedRoots::new(data_dir.join("api")),
-            registry: registry.clone(),
-            folder: data_dir.join("api"),
+            cluster_store: cluster_store.clone(),
+            directory: data_dir.join("api"),
             data_key: identity.data_key().clone(),
             servers: Arc::clone(&outside.servers),
         };
@@ -141,14 +141,14 @@ impl Services {
         for path in &config.hide_from_machines {
             init.hidden.push(std::path::absolute(path).context("find `hide_from_machines`")?);
         }
-        let facts = registry.clone();
+        let facts = cluster_store.clone();
         let data_key = identity.data_key().clone();
         let app_secrets = move |app| app_secrets(&data_key, &facts.state(), app);
-        let facts = registry.clone();
+        let facts = cluster_store.clone();
         let volume_app = move |id| {
             facts.state().volume(&id).filter(|volume| volume.node == number).map(|volume| volume.app)
         };
-        let facts = registry.clone();
+        let facts = cluster_store.clone();
         let trusts = config.trust();
         let is_trusted = move |app| {
             let facts = facts.state();
@@ -156,8 +156,8 @@ impl Services {
         };
         let images = Images::open(ImagesConfig {
             node: number,
-            folder: data_dir.join("images"),
-            registry: registry.clone(),
+            directory: data_dir.join("images"),
+            cluster_store: cluster_store.clone(),
             backhaul: backhaul.clone(),
             reader: reader.clone(),
             mirrors: config.registry_mirrors.clone(),
@@ -199,7 +199,7 @@ impl Services {
         let certificates = Arc::new(ClusterCertificates::new(identity.data_key().clone()));
         let faults = InjectedFaults {
             store,
-            registry: registry.clone(),
+            cluster_store: cluster_store.clone(),
             gossip: gossip.clone(),
             dns: dns_server.clone(),
             machines: machines.clone(),

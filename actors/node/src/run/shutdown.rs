@@ -54,7 +54,7 @@ impl ShutdownCause {
         let own = node.record.borrow().backhaul;
         let mut cause = tokio::select! {
             cause = wait_for_signal(signals, config.exit_with_stdin) => cause?,
-            address = own_address::run(node.registry.clone(), node.backhaul.clone(), node.number, own) => {
+            address = own_address::run(node.cluster_store.clone(), node.backhaul.clone(), node.number, own) => {
                 Self::Replaced(address)
             }
             () = node.until_removed() => Self::Removed,
@@ -200,7 +200,7 @@ pub(super) async fn stop(
     skein_supervise::shutdown(node.packet_router.supervisor(), STOP_TIMEOUT).await;
     tasks.drain(close_timeout).await;
     node.gossip.shutdown().await;
-    node.registry.shutdown().await;
+    node.cluster_store.shutdown().await;
     node.backhaul.close(close_timeout).await;
     if let Err(error) = node.machines.save_logs().await {
         tracing::warn!(%error, "the last output of Machines is lost");

@@ -7,10 +7,10 @@ use std::net::SocketAddr;
 use bytes::Bytes;
 use skein_cluster::BoxFuture;
 use skein_edge::Edge;
+use skein_model::cluster_view::ClusterView;
 use skein_model::facts::{AddressKind, Facts};
 use skein_model::machine::MachineConfig;
 use skein_model::service::PublicPort;
-use skein_model::snapshot::Snapshot;
 use skein_model::udp::{Direction, FlowKey, ServiceDatagram};
 use skein_model::wire::OutboundDatagrams;
 use skein_model::{AppId, MachineId, NodeNumber};
@@ -69,14 +69,14 @@ pub(crate) fn open(
 /// If that node has no such Machine with such a service, and as [`open`].
 pub(crate) fn open_for_peer(
     edge: &Edge,
-    snapshot: &Snapshot,
+    cluster_view: &ClusterView,
     peer: NodeNumber,
     OutboundDatagrams { machine, from, to, .. }: OutboundDatagrams,
 ) -> io::Result<Box<dyn UdpFlow>> {
-    let view = snapshot.nodes.get(&peer).and_then(|node| node.machines.get(&machine));
+    let view = cluster_view.nodes.get(&peer).and_then(|node| node.machines.get(&machine));
     let app = view.and_then(|view| Some((view.record.app, &**view.last_config()?)));
-    let public =
-        app.and_then(|app| public_source(&snapshot.registry, edge.config().node, app, from.port(), to));
+    let public = app
+        .and_then(|app| public_source(&cluster_view.cluster_store, edge.config().node, app, from.port(), to));
     open(edge, machine, public.ok_or(io::ErrorKind::PermissionDenied)?, to)
 }
 

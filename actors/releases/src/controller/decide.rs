@@ -68,7 +68,7 @@ pub(crate) fn decide(situation: &ControllerInput<'_>, machines: Vec<(AppId, Mach
             Action::LocalTask(LocalTask::Deferred(Arc::clone(deferred))),
         );
     }
-    if has_caught_up && local_status.trusts_registry && facts.level() >= RELEASES_LEVEL {
+    if has_caught_up && local_status.trusts_cluster_store && facts.level() >= RELEASES_LEVEL {
         decision.add_missed(situation, apps);
     }
     decision
@@ -106,18 +106,18 @@ impl Decision {
     }
 
     fn add_timed_start(&mut self, situation: &ControllerInput<'_>, app: AppId, machine: &MachineJson) {
-        let LocalStatus { snapshot, now_ms, is_connected, .. } = situation.local_status;
+        let LocalStatus { cluster_view, now_ms, is_connected, .. } = situation.local_status;
         let watched = machine.config.standbys();
         let period = machine.config.schedule();
         self.has_timers |= !watched.is_empty() || period.is_some();
-        let is_lost = |id: &MachineId| match snapshot.machine(*id) {
+        let is_lost = |id: &MachineId| match cluster_view.machine(*id) {
             Some(other) => {
-                other.record.app == app && snapshot.nodes.get(&other.node).is_some_and(|node| !node.alive)
+                other.record.app == app && cluster_view.nodes.get(&other.node).is_some_and(|node| !node.alive)
             }
             // It runs on no live node, and may be on one that is unreachable.
             None => {
                 situation.uptime > GOSSIP_TIME
-                    && situation.facts.nodes().any(|node| !snapshot.nodes.contains_key(&node.number))
+                    && situation.facts.nodes().any(|node| !cluster_view.nodes.contains_key(&node.number))
             }
         };
         let has_stepped_in = situation.stepped_in.contains(&machine.id);

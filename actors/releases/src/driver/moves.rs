@@ -4,7 +4,7 @@
 use skein_api_types::releases::{Move, MovedMachine};
 use skein_model::VolumeId;
 use skein_model::facts::{Command, Volume};
-use skein_model::machine::{FOLDER_KEY, MachineJson, MachineState};
+use skein_model::machine::{DIRECTORY_KEY, MachineJson, MachineState};
 
 use crate::error::RolloutError;
 use crate::fleet::{Fleet as _, FleetError, Host, Launch, Order};
@@ -129,7 +129,7 @@ impl<H: Host> VolumeMover<'_, H> {
 
 /// The operator would vouch for a configuration that the organization may have changed.
 fn check_movable(machine: &MachineJson) -> Result<(), RolloutError> {
-    if machine.user.is_some() || machine.config.metadata.contains_key(FOLDER_KEY) {
+    if machine.user.is_some() || machine.config.metadata.contains_key(DIRECTORY_KEY) {
         return Err(RolloutError::Immovable(machine.id));
     }
     Ok(())

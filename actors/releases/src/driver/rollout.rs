@@ -8,7 +8,7 @@ use skein_events::{Event, EventKind, SpanRef};
 use skein_model::facts::{
     Command, DueRestart, Facts, Release, ReleaseProgress, ReleaseStatus, ReleasedMachine, RolloutPhase,
 };
-use skein_model::machine::FOLDER_KEY;
+use skein_model::machine::DIRECTORY_KEY;
 use skein_model::{MachineId, NodeName, VersionId};
 use ulid::Ulid;
 
@@ -243,7 +243,7 @@ impl<H: Host> Rollout<'_, H> {
         }
         let is_in_place = |Entry { release, target }: &Entry| {
             release.images.is_empty()
-                && target.groups.values().any(|group| group.config.metadata.contains_key(FOLDER_KEY))
+                && target.groups.values().any(|group| group.config.metadata.contains_key(DIRECTORY_KEY))
         };
         if failed.has_new_version && current.is_some_and(is_in_place) {
             outcome += "\nof a directory that runs in place only the configuration can be restored; with --copy its files are too";

@@ -17,11 +17,11 @@ fn condition_before(before: &EarlierProcesses, seen: &ObservedMachine) -> Condit
     before.get(&seen.actual.id).unwrap_or(&seen.process).condition
 }
 
-/// `deputy` returns the step that provides a surge Machine for a Machine, if it can have one.
+/// `surge` returns the step that provides a surge Machine for a Machine, if it can have one.
 pub(super) fn forward(
     before: &EarlierProcesses,
     inventory: &Inventory,
-    deputy: impl Fn(&ObservedMachine) -> Option<Step>,
+    surge: impl Fn(&ObservedMachine) -> Option<Step>,
 ) -> Vec<Stage> {
     let mut machines: Vec<_> = inventory.machines.iter().filter(|seen| !seen.role.is_temporary()).collect();
     machines.sort_by_key(|seen| (!seen.is_reachable, seen.role != Role::Member, seen.serves()));
@@ -40,7 +40,7 @@ pub(super) fn forward(
         if seen.should_run() && condition_before(before, seen) == Condition::Failing {
             failing.push(Step::Restart { id });
         } else if seen.should_run() {
-            stages.extend(deputy(seen).into_iter().flat_map(|step| [vec![step], vec![Step::Open]]));
+            stages.extend(surge(seen).into_iter().flat_map(|step| [vec![step], vec![Step::Open]]));
             stages.push(vec![Step::Restart { id }]);
         } else if may_wake && awake.insert(&seen.actual.group) {
             // Otherwise the next request would be the first to try the secrets.

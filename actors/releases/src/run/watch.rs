@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use skein_api_types::releases::Condition;
-use skein_model::machine::{FOLDER_KEY, MachineJson};
+use skein_model::machine::{DIRECTORY_KEY, MachineJson};
 use skein_model::{MachineId, NodeName};
 use tokio::time::{Instant, sleep};
 
@@ -125,7 +125,7 @@ impl<F: Fleet> Run<F> {
 
     async fn hint(&self, machine: &MachineJson, reason: &Unhealthy) -> Result<&'static str, RolloutError> {
         let is_in_place =
-            machine.config.metadata.contains_key(FOLDER_KEY) && machine.config.pinned_image().is_none();
+            machine.config.metadata.contains_key(DIRECTORY_KEY) && machine.config.pinned_image().is_none();
         // The output of a check that was answered has the request, and then a status.
         let is_status = |output: &str| {
             output

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use skein_model::cluster_view::{ClusterView, MachineView};
 use skein_model::edges::Edges;
 use skein_model::id::{AppId, AppName, MachineId, NodeNumber, OrgId};
 use skein_model::region::{RegionCode, Regions};
-use skein_model::snapshot::{MachineView, Snapshot};
 
 use crate::events::{AppRow, EventJson, LinkRow, MachineRow, NodeRow, RegionRow};
 
@@ -45,16 +45,16 @@ impl Tables {
     /// The rows of a cluster view, without links. `leader` leads the cluster store, and `is_silent` tells which nodes do not
     /// answer.
     pub fn new(
-        snapshot: &Snapshot,
+        cluster_view: &ClusterView,
         regions: &Regions,
         (leader, edges): (Option<NodeNumber>, &Edges),
         is_silent: impl Fn(NodeNumber) -> bool,
     ) -> Self {
-        let registry = &snapshot.registry;
+        let cluster_store = &cluster_view.cluster_store;
         let mut places = BTreeMap::new();
         let mut nodes = BTreeMap::new();
         let mut machines = BTreeMap::new();
-        for (number, node) in &snapshot.nodes {
+        for (number, node) in &cluster_view.nodes {
             let region = node.record.region;
             if let Some(place) = regions.get(region) {
                 places.entry(region).or_insert_with(|| RegionRow {
@@ -75,16 +75,17 @@ impl Tables {
                 clients: edges.availability(*number).unwrap_or_default().to_string(),
             };
             nodes.insert(*number, row);
-            for machine in node.machines.values().filter(|machine| !registry.is_destroyed(machine.record.id))
+            for machine in
+                node.machines.values().filter(|machine| !cluster_store.is_destroyed(machine.record.id))
             {
-                let app = registry.app(machine.record.app);
+                let app = cluster_store.app(machine.record.app);
                 let row = machine_row(machine, app.map(|app| app.name.clone()));
                 machines.insert(machine.record.id, Owned { org: app.map(|app| app.org), row });
             }
         }
-        let apps = registry.apps().map(|app| {
-            let release = registry.latest_release(app.id).map(|release| release.number);
-            let row = AppRow { org: registry.org(app.org).map(|org| org.slug.clone()), release };
+        let apps = cluster_store.apps().map(|app| {
+            let release = cluster_store.latest_release(app.id).map(|release| release.number);
+            let row = AppRow { org: cluster_store.org(app.org).map(|org| org.slug.clone()), release };
             (app.id, Owned { org: Some(app.org), row: (app.name.clone(), row) })
         });
         Self {
@@ -198,9 +199,9 @@ fn machine_row(machine: &MachineView, app: Option<AppName>) -> MachineRow {
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
+    use skein_model::cluster_view::{Changes as ClusterViewChanges, fold};
     use skein_model::machine::MachineState;
     use skein_model::record::MachineRecord;
-    use skein_model::snapshot::{Changes as SnapshotChanges, fold};
     use skein_testing as testing;
     use ulid::Ulid;
 
@@ -217,9 +218,9 @@ mod tests {
         let nodes = nodes.iter().map(|&(number, region)| {
             testing::facts(testing::node(number, region), 1, std::mem::take(&mut machines))
         });
-        let changes = SnapshotChanges { nodes: nodes.collect(), ..SnapshotChanges::default() };
-        let snapshot = fold(&Snapshot::default(), changes);
-        Tables::new(&snapshot, &Regions::default(), (Some(NodeNumber(1)), &Edges::default()), |number| {
+        let changes = ClusterViewChanges { nodes: nodes.collect(), ..ClusterViewChanges::default() };
+        let cluster_view = fold(&ClusterView::default(), changes);
+        Tables::new(&cluster_view, &Regions::default(), (Some(NodeNumber(1)), &Edges::default()), |number| {
             number.0 == 2
         })
     }

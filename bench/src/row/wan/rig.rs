@@ -35,7 +35,7 @@ pub(super) struct Rig {
     pub(super) line: Line,
     _app: App,
     processes: Vec<ChildGuard>,
-    folder: TempDir,
+    directory: TempDir,
 }
 
 impl Rig {
@@ -49,7 +49,7 @@ impl Rig {
         let app = App::at((Ipv4Addr::UNSPECIFIED, APP.port()).into()).await?;
         let (near, near_device) = enter_new_namespace(NEAR, FAR, congestion)?;
         let line = Line::between(near_device, far_device);
-        let mut rig = Self { line, _app: app, processes: Vec::new(), folder: tempfile::tempdir()? };
+        let mut rig = Self { line, _app: app, processes: Vec::new(), directory: tempfile::tempdir()? };
         match proxy {
             Proxy::Skein(program) => rig.start_skein(program, &near, &far).await?,
             Proxy::Nginx(_) => rig.start_nginx()?,
@@ -59,13 +59,13 @@ impl Rig {
     }
 
     fn write(&self, name: &str, text: &str) -> anyhow::Result<PathBuf> {
-        let path = self.folder.path().join(name);
+        let path = self.directory.path().join(name);
         std::fs::write(&path, text)?;
         Ok(path)
     }
 
     fn start_nginx(&mut self) -> anyhow::Result<()> {
-        let root = self.folder.path().display();
+        let root = self.directory.path().display();
         let text = format!(
             "daemon off; master_process off; pid {root}/pid; events {{ worker_connections 4000; }}
 http {{ access_log off; upstream far {{ server {APP}; keepalive 200; }}
@@ -73,7 +73,7 @@ server {{ listen {PROXY}; location / {{
 proxy_pass http://far; proxy_http_version 1.1; proxy_set_header connection \"\"; proxy_buffering off; }} }} }}"
         );
         let config = self.write("nginx.conf", &text)?;
-        let log = self.folder.path().join("error.log");
+        let log = self.directory.path().join("error.log");
         self.processes
             .push(ChildGuard::start(Command::new("nginx").arg("-c").arg(config).arg("-e").arg(log))?);
         Ok(())
@@ -81,7 +81,7 @@ proxy_pass http://far; proxy_http_version 1.1; proxy_set_header connection \"\";
 
     async fn start_skein(&mut self, program: &Path, near: &File, far: &File) -> anyhow::Result<()> {
         self.start_node(program, "iad", NEAR, "bootstrap = true\nbase_domain = \"example.net\"").await?;
-        let home = self.folder.path().to_owned();
+        let home = self.directory.path().to_owned();
         let token = std::fs::read_to_string(home.join("iad/operator.token"))?;
         let skein = |args: &[&str]| {
             let mut command = Command::new(program);
@@ -104,7 +104,7 @@ proxy_pass http://far; proxy_http_version 1.1; proxy_set_header connection \"\";
         address: IpAddr,
         membership: &str,
     ) -> anyhow::Result<()> {
-        let data_dir = self.folder.path().join(region);
+        let data_dir = self.directory.path().join(region);
         let text = format!(
             r#"name = "{region}-1"
 region = "{region}"

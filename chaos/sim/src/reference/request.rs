@@ -350,7 +350,7 @@ impl Reference {
 
     /// Whether a node may not have known of an app.
     fn may_not_know_app(&self, app: AppId, start: Micros) -> bool {
-        let since = self.registry_since(start);
+        let since = self.cluster_store_since(start);
         self.apps.get(&app).is_none_or(|created| *created > since)
     }
 

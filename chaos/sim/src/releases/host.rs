@@ -299,7 +299,12 @@ impl Host for SimHost {
     fn local_status(&self) -> LocalStatus {
         let world = self.world.get();
         let is_leader = world.nodes.iter().position(|node| node.away_ms.is_none()) == Some(self.index);
-        LocalStatus { now_ms: world.now_ms(), is_leader, trusts_registry: true, ..LocalStatus::default() }
+        LocalStatus {
+            now_ms: world.now_ms(),
+            is_leader,
+            trusts_cluster_store: true,
+            ..LocalStatus::default()
+        }
     }
 
     fn is_alive(&self, number: NodeNumber) -> bool {

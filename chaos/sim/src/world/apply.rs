@@ -131,7 +131,7 @@ impl World {
         else {
             return;
         };
-        if self.machines_by_alias.contains_key(&alias) || !node.snapshot.apps.contains_key(&app) {
+        if self.machines_by_alias.contains_key(&alias) || !node.cluster_view.apps.contains_key(&app) {
             return;
         }
         let id = MachineId::from_bits((u64::from(alias) << 32) | (0x10_000 + index as u64));
@@ -334,7 +334,7 @@ impl World {
         let rng = self.seed.child(&format!("request {id}"));
         let routing = RoutedRequest::begin(client, edge_state, rng, target);
         node.open_requests.insert(id, OpenRequest { routing, attempt: None, open: None, attempt_start: now });
-        if node.snapshot.apps.contains_key(&app) {
+        if node.cluster_view.apps.contains_key(&app) {
             self.reference.budgets.record_request(now, edge, app);
         }
         if let Some(incarnation) = node.incarnation {

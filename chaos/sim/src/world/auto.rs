@@ -53,12 +53,12 @@ impl World {
                 return;
             }
         };
-        let Some(view) = node.snapshot.apps.get(&app) else { return };
+        let Some(view) = node.cluster_view.apps.get(&app) else { return };
         let in_region = view.machines.values().filter(|machine| machine.region == region);
         let own = |id| node.estimates.borrow().get(id).map_or(0, |estimate| estimate.own_requests());
         let in_flight: u32 = in_region.map(|machine| own(machine.record.id)).sum();
         let waiting = if in_flight == 0 { waiting.max(1) } else { waiting };
-        let mut order = decider::deciders(view, region, &node.snapshot);
+        let mut order = decider::deciders(view, region, &node.cluster_view);
         order.sort_by_key(|node| self.nodes.get(&edge).is_some_and(|own| own.peers.suspect(*node)));
         if let Some(decider) = order.first().copied() {
             self.use_peer(edge, decider);
@@ -85,7 +85,7 @@ impl World {
         let Some(node) = self.nodes.get_mut(&number) else { return };
         let regional_port = (app, PORT, region);
         node.starter.report_demand(at, edge, regional_port, demand);
-        for machine in node.starter.take_due_starts(at, regional_port, &node.snapshot) {
+        for machine in node.starter.take_due_starts(at, regional_port, &node.cluster_view) {
             let needed = self.reference.record_autostart(now, app, region, machine.id);
             self.check(invariants::started_for_load(machine.id, needed));
             self.use_peer(number, machine.node);
@@ -136,13 +136,13 @@ impl World {
         if has_missed_checks || !node.stop_rounds.is_empty() {
             return;
         }
-        let snapshot = std::sync::Arc::clone(&node.snapshot);
+        let cluster_view = std::sync::Arc::clone(&node.cluster_view);
         let region = node.region;
         let mut rounds = Vec::new();
-        for app in snapshot.apps.values() {
+        for app in cluster_view.apps.values() {
             let has_own_machine = app.machines.values().any(|machine| machine.node == number);
-            if has_own_machine && decider::decides(number, app, region, &snapshot) {
-                let groups = stop::running(app, region, &snapshot, |id| node.in_flight(id));
+            if has_own_machine && decider::decides(number, app, region, &cluster_view) {
+                let groups = stop::running(app, region, &cluster_view, |id| node.in_flight(id));
                 let stops =
                     groups.values().map(|running| stop::select_stops(running, self.setup.autostop_batch));
                 rounds.extend(stops.filter(|stops| stops.count > 0).map(|stops| (app.app.id, stops)));
@@ -152,9 +152,10 @@ impl World {
             let others =
                 self.nodes.values().filter(|node| node.number != number && node.incarnation.is_some());
             let other = others.clone().find(|other| {
-                let view = other.snapshot.apps.get(&app);
+                let view = other.cluster_view.apps.get(&app);
                 other.region == region
-                    && view.is_some_and(|view| decider::decides(other.number, view, region, &other.snapshot))
+                    && view
+                        .is_some_and(|view| decider::decides(other.number, view, region, &other.cluster_view))
             });
             let other = other.map(|node| node.number).filter(|_| self.reference.is_settled(now));
             self.check(invariants::single_decider(app, region, number, other));
@@ -236,8 +237,8 @@ impl World {
         let node = self.nodes.get_mut(&number)?;
         let observation = node.observe(id, now)?;
         let machine = node.machines.get(&id).filter(|machine| machine.state == MachineState::Started)?;
-        let app = node.snapshot.apps.get(&machine.app)?;
-        let groups = stop::running(app, node.region, &node.snapshot, |id| node.in_flight(id));
+        let app = node.cluster_view.apps.get(&machine.app)?;
+        let groups = stop::running(app, node.region, &node.cluster_view, |id| node.in_flight(id));
         let running = groups.get(&machine.config.process_group())?;
         let instant = |at: Micros| -> Instant { self.clock.instant(at) };
         let is_long_ago = |since| instant(now).saturating_duration_since(instant(since)) >= interval;

@@ -19,7 +19,7 @@ impl World {
         let ms = self.clock.ms();
         let Some(node) = self.nodes.get(&number) else { return };
         let ages: Vec<_> =
-            node.snapshot.nodes.iter().map(|(of, known)| (*of, known.confirmed.age(ms))).collect();
+            node.cluster_view.nodes.iter().map(|(of, known)| (*of, known.confirmed.age(ms))).collect();
         let is_fault_free = self.reference.is_fault_free(now);
         let has_resumed = now > node.resumed + 2 * SECOND;
         for (of, age) in ages {
@@ -47,13 +47,13 @@ impl World {
     pub(super) fn check_leader(&mut self) {
         let now = self.now();
         let healed = self.healed_at.unwrap_or(now);
-        let majority = self.registry.leader_of_majority(now);
-        let all = self.registry.leader_of_all(now);
-        let before = self.followed_leader.filter(|lead| majority.is_none_or(|now| now == lead.node_and_term));
+        let quorum = self.cluster_store.leader_of_quorum(now);
+        let all = self.cluster_store.leader_of_all(now);
+        let before = self.followed_leader.filter(|lead| quorum.is_none_or(|now| now == lead.node_and_term));
         if let Some(lost) = self.followed_leader.filter(|lead| lead.by_all && before.is_none()) {
-            self.check(invariants::leader_stays(lost.node_and_term, majority));
+            self.check(invariants::leader_stays(lost.node_and_term, quorum));
         }
-        let lead = before.or(majority.map(|node_and_term| FollowedLeader {
+        let lead = before.or(quorum.map(|node_and_term| FollowedLeader {
             node_and_term,
             since: now,
             by_all: false,
@@ -100,7 +100,7 @@ impl World {
             truth.nodes.insert(node.number, (true, node.is_draining(), machines.collect()));
         }
         if apps {
-            let states = self.node_regions.iter().filter_map(|(number, _)| self.registry.state(*number));
+            let states = self.node_regions.iter().filter_map(|(number, _)| self.cluster_store.state(*number));
             let state = states.max_by_key(|(applied, _)| *applied).map(|(_, state)| state);
             for app in state.iter().flat_map(|state| state.apps()) {
                 let machines = self.nodes.values().flat_map(|node| {
@@ -113,7 +113,7 @@ impl World {
             }
         }
         let views = self.nodes.values().map(|node| {
-            let mut view = view(&node.snapshot, false);
+            let mut view = view(&node.cluster_view, false);
             if !apps {
                 view.apps.clear();
             }

@@ -9,7 +9,7 @@ use super::{Event, Packet, World};
 use crate::input::Reply;
 use crate::peers::PROBE_INTERVAL;
 use crate::schedule::SECOND;
-use crate::{gossipers, registry};
+use crate::{cluster_store, gossipers};
 
 impl World {
     pub(super) fn dispatch(&mut self, event: Event) {
@@ -32,13 +32,13 @@ impl World {
                 self.gossip.handle(self.schedule.now(), event, &mut self.network, &mut later);
                 self.put_gossip(later);
             }
-            Event::Registry(event) => {
-                if let registry::Event::Arrive { from, to, .. } = &event {
+            Event::ClusterStore(event) => {
+                if let cluster_store::Event::Arrive { from, to, .. } = &event {
                     self.record_heard(*to, *from);
                 }
                 let mut later = Vec::new();
-                self.registry.handle(self.schedule.now(), event, &mut self.network, &mut later);
-                self.put_registry(later);
+                self.cluster_store.handle(self.schedule.now(), event, &mut self.network, &mut later);
+                self.put_cluster_store(later);
             }
             Event::Packet { from, to, packet } => {
                 if self.nodes.get(&to).is_some_and(|node| node.incarnation.is_some()) {
@@ -122,10 +122,10 @@ impl World {
     /// Updates whether a voter may start an election. Runs as often as the probes.
     fn update_candidacy(&mut self, number: NodeNumber) {
         let now = self.now();
-        let voters = self.registry.voters().clone();
+        let voters = self.cluster_store.voters().clone();
         let Some(node) = self.nodes.get(&number).filter(|_| voters.contains(&number)) else { return };
         let reached = voters.iter().filter(|voter| !node.peers.suspect(**voter)).count();
-        self.registry.update_candidacy(number, reached);
+        self.cluster_store.update_candidacy(number, reached);
         // The backhaul also probes peers that are not in use, about once a second.
         if (now / PROBE_INTERVAL).is_multiple_of(SECOND / PROBE_INTERVAL) {
             for voter in voters.into_iter().filter(|voter| *voter != number) {
@@ -140,25 +140,28 @@ impl World {
         }
     }
 
-    pub(super) fn put_registry(&mut self, later: registry::FutureEvents) {
+    pub(super) fn put_cluster_store(&mut self, later: cluster_store::FutureEvents) {
         for (at, event) in later {
-            self.schedule.at(at, Event::Registry(event));
+            self.schedule.at(at, Event::ClusterStore(event));
         }
     }
 
     /// Handles the calls to gossip and the cluster store that the event at `number` made.
-    pub(super) fn process_registry_writes_and_gossip_changes(&mut self, number: Option<NodeNumber>) {
+    pub(super) fn process_cluster_store_writes_and_gossip_changes(&mut self, number: Option<NodeNumber>) {
         let now = self.now();
         let mut later = Vec::new();
-        let mut moved =
-            self.registry.process_registry_writes_and_gossip_changes(now, &mut self.network, &mut later);
-        self.put_registry(later);
+        let mut moved = self.cluster_store.process_cluster_store_writes_and_gossip_changes(
+            now,
+            &mut self.network,
+            &mut later,
+        );
+        self.put_cluster_store(later);
         moved.extend(number);
         for number in moved {
             self.apply_news(number);
         }
         let mut later = Vec::new();
-        self.gossip.process_registry_writes_and_gossip_changes(now, &mut later);
+        self.gossip.process_cluster_store_writes_and_gossip_changes(now, &mut later);
         self.put_gossip(later);
     }
 

@@ -12,7 +12,7 @@ use skein_routing::autostop::start::Demand;
 use crate::demand::DemandKey;
 use crate::request::WakeReason;
 use crate::schedule::Micros;
-use crate::{gossipers, registry};
+use crate::{cluster_store, gossipers};
 
 /// A packet between two nodes, except those of gossip and the cluster store.
 #[derive(Debug, Clone)]
@@ -123,7 +123,7 @@ pub(super) enum Event {
         takes: Micros,
     },
     Gossip(gossipers::Event),
-    Registry(registry::Event),
+    ClusterStore(cluster_store::Event),
     Packet {
         from: NodeNumber,
         to: NodeNumber,
@@ -194,7 +194,7 @@ impl Event {
         match self {
             Self::Input(_) | Self::HealAll | Self::CompareViews | Self::CheckLeader => None,
             Self::Gossip(event) => Some(event.node()),
-            Self::Registry(event) => Some(event.node()),
+            Self::ClusterStore(event) => Some(event.node()),
             Self::ClientRequest { edge, .. } => Some(*edge),
             Self::Packet { to, .. } => Some(*to),
             Self::Resend { from, .. } => Some(*from),

@@ -32,14 +32,14 @@ impl World {
         let now = self.now();
         let Some(node) = self.nodes.get_mut(&number) else { return };
         node.is_fold_scheduled = false;
-        let before = Arc::clone(&node.snapshot);
+        let before = Arc::clone(&node.cluster_view);
         let configs = self.unfolded_machine_configs.remove(&number).unwrap_or_default();
         if !node.fold(now, configs) {
             return;
         }
         node.next_fold = now + FOLD_INTERVAL;
         self.counts.folds += 1;
-        let after = Arc::clone(&node.snapshot);
+        let after = Arc::clone(&node.cluster_view);
         let compare = after.version.is_multiple_of(self.setup.compare_every);
         let from_scratch = compare.then(|| view(&node.folded_from_scratch(), true));
         for (other, was) in &before.nodes {
@@ -61,7 +61,7 @@ impl World {
     pub(super) fn request_configs(&mut self, number: NodeNumber) {
         let now = self.now();
         let Some(node) = self.nodes.get_mut(&number) else { return };
-        let missing = missing_by_hash(&node.snapshot);
+        let missing = missing_by_hash(&node.cluster_view);
         node.config_fetches.retain(|hash, _| missing.contains_key(hash));
         let mut own = Vec::new();
         let mut asks = Vec::new();

@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 use skein_cluster::gossip::Membership;
 use skein_model::fault::LinkRule;
 use skein_model::{MachineId, NodeNumber};
-use skein_storage::registry::Registry;
+use skein_storage::cluster_store::ClusterStore;
 
 use super::{CONVERGENCE_LIMIT, Event, World};
 use crate::node::NodeHandles;
@@ -33,14 +33,16 @@ impl World {
         let mut votes = Vec::new();
         let membership: Arc<dyn Membership> =
             Arc::new(self.gossip.start(now, number, generation, rng, &mut gossips));
-        let Some(handle) = self.registry.start(now, number, &mut self.network, &mut votes) else { return };
-        let registry: Arc<dyn Registry> = Arc::new(handle);
-        node.handles = Some(NodeHandles::new(membership, registry));
+        let Some(handle) = self.cluster_store.start(now, number, &mut self.network, &mut votes) else {
+            return;
+        };
+        let cluster_store: Arc<dyn ClusterStore> = Arc::new(handle);
+        node.handles = Some(NodeHandles::new(membership, cluster_store));
         node.announce_machines();
         node.announce_node();
         self.put_gossip(gossips);
-        self.put_registry(votes);
-        self.process_registry_writes_and_gossip_changes(Some(number));
+        self.put_cluster_store(votes);
+        self.process_cluster_store_writes_and_gossip_changes(Some(number));
         // Like a real node, it folds the state on its disk before it accepts requests.
         self.fold(number);
         self.schedule.after(PROBE_INTERVAL, Event::Probe(number, incarnation));
@@ -69,7 +71,7 @@ impl World {
         machines.iter().for_each(|machine| self.reference.forget_reservations(*machine));
         served.into_iter().for_each(|machine| self.reference.record_request_end(now, machine));
         self.gossip.kill(number);
-        self.registry.kill(number);
+        self.cluster_store.kill(number);
         self.events_for_paused_nodes.remove(&number);
         self.unfolded_machine_configs.remove(&number);
         self.gossip_confirmed_at.retain(|(viewer, _), _| *viewer != number);

@@ -206,7 +206,7 @@ impl World {
         load: u32,
     ) {
         let Some(node) = self.nodes.get(&to) else { return };
-        let machine = node.snapshot.machine(id).filter(|machine| machine.record.app == app);
+        let machine = node.cluster_view.machine(id).filter(|machine| machine.record.app == app);
         let known = machine.is_some_and(|machine| {
             node.estimates.borrow_mut().get_or_create(id).record_worker_count(load, self.clock.ms());
             machine.config.as_ref().is_some_and(|config| config.tcp_service(PORT).is_some())

@@ -56,7 +56,7 @@ fn log_depends_only_on_the_seed() {
 }
 
 #[test]
-fn log_does_not_depend_on_the_computer_or_the_time() {
+fn log_does_not_depend_on_the_host_or_the_time() {
     let log = String::from_utf8(log_of("7").stdout).unwrap();
     for line in log.lines() {
         let (time, what) = line.split_once(' ').unwrap();

@@ -6,12 +6,12 @@ use std::net::{IpAddr, SocketAddr};
 use serde::{Deserialize, Serialize};
 
 use super::{Direction, NetworkPolicy, PolicyDecision, RuleRef, Transport, decide};
+use crate::cluster_view::{ClusterView, MachineView};
 use crate::facts::App;
 use crate::id::{MachineId, NetworkId};
 use crate::service::PublicPort;
 use crate::sixpn::outside::{self, Refused, Route};
 use crate::sixpn::{self, PrivateAddress};
-use crate::snapshot::{MachineView, Snapshot};
 
 const DNS_PORT: u16 = 53;
 
@@ -38,13 +38,13 @@ impl ConnectionExplanation {
     /// Adds what the policies of a Machine decide, and returns whether they allow the connection.
     fn apply_policies(
         &mut self,
-        snapshot: &Snapshot,
+        cluster_view: &ClusterView,
         app: &App,
         machine: &MachineView,
         direction: Direction,
         port: (Transport, u16),
     ) -> bool {
-        let (is_allowed, text) = check_policies(snapshot, app, machine, direction, port);
+        let (is_allowed, text) = check_policies(cluster_view, app, machine, direction, port);
         if is_allowed {
             self.step(text)
         } else {
@@ -56,14 +56,14 @@ impl ConnectionExplanation {
 
 /// Explains a connection of a Machine to `to`. `None` if there is no such Machine.
 pub fn explain(
-    snapshot: &Snapshot,
+    cluster_view: &ClusterView,
     machine: MachineId,
     protocol: Transport,
     to: SocketAddr,
 ) -> Option<ConnectionExplanation> {
-    let registry = &snapshot.registry;
-    let machine = snapshot.machine(machine)?;
-    let app = registry.app(machine.record.app)?;
+    let cluster_store = &cluster_view.cluster_store;
+    let machine = cluster_view.machine(machine)?;
+    let app = cluster_store.app(machine.record.app)?;
     let ip = to.ip().to_canonical();
     let port = (protocol, to.port());
     let is_node_server = ip == sixpn::NAMESERVER || ip == sixpn::server(app.network);
@@ -75,12 +75,12 @@ pub fn explain(
 
     // Destinations to which policies do not apply.
     if let Some(private) = private.filter(|private| !is_node_server && private.network != app.network) {
-        let name = network_name(snapshot, private.network);
+        let name = network_name(cluster_view, private.network);
         explanation.deny(format!("{ip} is in another private network{name}"));
         return Some(explanation);
     }
-    if registry.is_proxied_at(machine.node, ip) {
-        explain_proxy(&mut explanation, snapshot, ip, port);
+    if cluster_store.is_proxied_at(machine.node, ip) {
+        explain_proxy(&mut explanation, cluster_view, ip, port);
         return Some(explanation);
     }
     if is_node_server && to.port() == DNS_PORT {
@@ -88,7 +88,7 @@ pub fn explain(
         return Some(explanation);
     }
 
-    if !explanation.apply_policies(snapshot, app, machine, Direction::Egress, port) {
+    if !explanation.apply_policies(cluster_view, app, machine, Direction::Egress, port) {
         return Some(explanation);
     }
     match private {
@@ -96,8 +96,8 @@ pub fn explain(
         Some(private) if private.is_flycast() => {
             explanation.deny(format!("no app has the Flycast address {ip}"));
         }
-        Some(private) if private.is_peer() => explain_peer(&mut explanation, snapshot, private),
-        Some(private) => explain_machine(&mut explanation, snapshot, private, port),
+        Some(private) if private.is_peer() => explain_peer(&mut explanation, cluster_view, private),
+        Some(private) => explain_machine(&mut explanation, cluster_view, private, port),
         None => explain_outside(&mut explanation, ip),
     }
     Some(explanation)
@@ -107,18 +107,18 @@ pub fn explain(
 /// shared address.
 fn explain_proxy(
     explanation: &mut ConnectionExplanation,
-    snapshot: &Snapshot,
+    cluster_view: &ClusterView,
     ip: IpAddr,
     (protocol, port): (Transport, u16),
 ) {
-    let registry = &snapshot.registry;
+    let cluster_store = &cluster_view.cluster_store;
     let public = if protocol == Transport::Udp { PublicPort::Udp(port) } else { PublicPort::Tcp(port) };
-    let app = registry.app_at(ip, public).and_then(|app| registry.app(app));
+    let app = cluster_store.app_at(ip, public).and_then(|app| cluster_store.app(app));
     let name = app.map_or_else(|| "several apps".to_owned(), |app| format!("app {}", app.name));
     explanation.step(format!("{ip} is an address of {name}: the proxy serves it, and policies don't apply"));
     // Flycast addresses and shared ports serve only TCP.
     let udp_app =
-        app.filter(|_| registry.flycast_at(ip).is_none()).and_then(|app| snapshot.apps.get(&app.id));
+        app.filter(|_| cluster_store.flycast_at(ip).is_none()).and_then(|app| cluster_view.apps.get(&app.id));
     let has_udp_service = udp_app.is_some_and(|app| app.has_service(PublicPort::Udp(port)));
     if protocol == Transport::Udp && !has_udp_service {
         explanation.deny(format!("no app has a UDP service at port {port} there"));
@@ -139,9 +139,9 @@ fn explain_server(explanation: &mut ConnectionExplanation, port: (Transport, u16
 }
 
 /// Explains a connection to a WireGuard peer of the same network.
-fn explain_peer(explanation: &mut ConnectionExplanation, snapshot: &Snapshot, to: PrivateAddress) {
+fn explain_peer(explanation: &mut ConnectionExplanation, cluster_view: &ClusterView, to: PrivateAddress) {
     let ip = to.address();
-    match snapshot.registry.peers().find(|peer| peer.address() == ip) {
+    match cluster_view.cluster_store.peers().find(|peer| peer.address() == ip) {
         Some(peer) => explanation.step(format!("{ip} is the WireGuard peer {}", peer.name)),
         None => explanation.deny(format!("no WireGuard peer has the address {ip}")),
     }
@@ -150,21 +150,22 @@ fn explain_peer(explanation: &mut ConnectionExplanation, snapshot: &Snapshot, to
 /// Explains a connection to a Machine of the same network, whose policies apply, too.
 fn explain_machine(
     explanation: &mut ConnectionExplanation,
-    snapshot: &Snapshot,
+    cluster_view: &ClusterView,
     to: PrivateAddress,
     port: (Transport, u16),
 ) {
     let ip = to.address();
-    let mut machines = snapshot.nodes.get(&to.node).into_iter().flat_map(|node| node.machines.values());
+    let mut machines = cluster_view.nodes.get(&to.node).into_iter().flat_map(|node| node.machines.values());
     let receiver = machines.find(|machine| machine.record.number == to.number);
-    let receiver = receiver.and_then(|machine| Some((snapshot.registry.app(machine.record.app)?, machine)));
+    let receiver =
+        receiver.and_then(|machine| Some((cluster_view.cluster_store.app(machine.record.app)?, machine)));
     let Some((app, machine)) = receiver else {
         return explanation.deny(format!("no Machine has the address {ip}"));
     };
     let id = machine.record.id;
     let region = machine.region;
     explanation.step(format!("{ip} is Machine {id} of app {} in {region}", app.name));
-    explanation.apply_policies(snapshot, app, machine, Direction::Ingress, port);
+    explanation.apply_policies(cluster_view, app, machine, Direction::Ingress, port);
 }
 
 /// Explains a connection to a host outside of the private network.
@@ -180,13 +181,16 @@ fn explain_outside(explanation: &mut ConnectionExplanation, ip: IpAddr) {
     }
 }
 
-fn network_name(snapshot: &Snapshot, network: NetworkId) -> String {
-    snapshot.registry.network(network).map_or_else(String::new, |network| format!(" ({})", network.name))
+fn network_name(cluster_view: &ClusterView, network: NetworkId) -> String {
+    cluster_view
+        .cluster_store
+        .network(network)
+        .map_or_else(String::new, |network| format!(" ({})", network.name))
 }
 
 /// Returns whether the policies of a Machine allow the connection, and an explanation.
 fn check_policies(
-    snapshot: &Snapshot,
+    cluster_view: &ClusterView,
     app: &App,
     machine: &MachineView,
     direction: Direction,
@@ -194,7 +198,7 @@ fn check_policies(
 ) -> (bool, String) {
     let none = BTreeMap::new();
     let metadata = machine.last_config().map_or(&none, |config| &config.metadata);
-    let policies = snapshot.registry.policies_of(app.id).map(|policy| &**policy);
+    let policies = cluster_view.cluster_store.policies_of(app.id).map(|policy| &**policy);
     let selected = policies.filter(|policy| policy.selector.selects(machine.record.id, metadata));
     let name = |rule: RuleRef| {
         let policy = selected.clone().find(|policy: &&NetworkPolicy| policy.id == rule.policy);
@@ -233,15 +237,15 @@ mod tests {
     use ulid::Ulid;
 
     use super::*;
+    use crate::cluster_view::{Changes, fold};
     use crate::facts::Command;
     use crate::id::{AppId, NodeNumber, PolicyId};
     use crate::policy::{PortRange, Rule, Selector};
-    use crate::snapshot::{Changes, fold};
     use crate::testing;
 
     /// The apps `shop`, whose Machine 1 may open TCP connections to port 443 and 5432 only, and `db`, whose
     /// Machine 2 accepts none.
-    fn snapshot() -> Snapshot {
+    fn cluster_view() -> ClusterView {
         let policy = |app: u128, direction, ports: &[u16]| Command::PutPolicy {
             policy: NetworkPolicy {
                 id: PolicyId(Ulid(app)),
@@ -261,7 +265,7 @@ mod tests {
         };
         let shop = AppId(Ulid(1));
         let db = AppId(Ulid(2));
-        let registry = testing::state([
+        let cluster_store = testing::state([
             testing::create_app(shop, "shop"),
             testing::create_app(db, "db"),
             policy(1, Direction::Egress, &[443, 5_432]),
@@ -272,14 +276,14 @@ mod tests {
             |id: u64, app| crate::record::MachineRecord { app, number: id as u32, ..testing::record(id) };
         let nodes = vec![testing::facts(testing::node(1, "iad"), 1, [machine(1, shop), machine(2, db)])];
         fold(
-            &Snapshot::default(),
-            Changes { registry: Some((1, Arc::new(registry))), nodes, ..Changes::default() },
+            &ClusterView::default(),
+            Changes { cluster_store: Some((1, Arc::new(cluster_store))), nodes, ..Changes::default() },
         )
     }
 
     #[test]
     fn explanation_names_the_rule_or_obstacle_that_decides() {
-        let snapshot = snapshot();
+        let cluster_view = cluster_view();
         let machine = |number| sixpn::machine(NetworkId(1), NodeNumber(1), number).to_string();
         let flycast = sixpn::flycast(NetworkId(1), 1).to_string();
         for (ip, port, allowed, last) in [
@@ -294,11 +298,11 @@ mod tests {
             ("fdaa:0:9:0:1:0:1:2", 443, false, "another private network"),
         ] {
             let to = SocketAddr::new(ip.parse().unwrap(), port);
-            let explanation = explain(&snapshot, MachineId::from_bits(1), Transport::Tcp, to).unwrap();
+            let explanation = explain(&cluster_view, MachineId::from_bits(1), Transport::Tcp, to).unwrap();
             assert_eq!(explanation.allowed, allowed, "{to}: {explanation:?}");
             assert!(explanation.steps.last().unwrap().contains(last), "{to}: {explanation:?}");
         }
         let to = "192.0.2.1:80".parse().unwrap();
-        assert_eq!(explain(&snapshot, MachineId::from_bits(9), Transport::Tcp, to), None);
+        assert_eq!(explain(&cluster_view, MachineId::from_bits(9), Transport::Tcp, to), None);
     }
 }

@@ -24,7 +24,7 @@ pub enum Route {
 pub enum Refused {
     /// The host's own services would answer.
     #[error("it is an address of this host")]
-    ThisComputer,
+    ThisHost,
     /// Broadcast and multicast have no single receiver.
     #[error("it is a broadcast or multicast address")]
     Group,
@@ -78,7 +78,7 @@ pub fn check(ip: IpAddr, route: Route) -> Result<(), Refused> {
         check_range(Ipv4Addr::new(a, b, c, d).into())?;
     }
     match route {
-        Route::Local => Err(Refused::ThisComputer),
+        Route::Local => Err(Refused::ThisHost),
         Route::Group => Err(Refused::Group),
         // A prefix shorter than that of the unique-local range also covers other addresses, so the route
         // counts as a default route.
@@ -96,7 +96,7 @@ fn check_range(ip: IpAddr) -> Result<(), Refused> {
         IpAddr::V6(ip) => (ip.is_unicast_link_local(), false),
     };
     if ip.is_loopback() || ip.is_unspecified() {
-        Err(Refused::ThisComputer)
+        Err(Refused::ThisHost)
     } else if broadcast || ip.is_multicast() {
         Err(Refused::Group)
     } else if link_local {
@@ -132,10 +132,10 @@ mod tests {
     #[test]
     fn machines_cannot_connect_to_the_host() {
         for ip in ["127.0.0.1", "127.8.8.8", "0.0.0.0", "::1", "::", "::ffff:127.0.0.1", "64:ff9b::7f00:1"] {
-            assert_eq!(check_address(DEFAULT_ROUTE, ip), Err(Refused::ThisComputer), "{ip}");
+            assert_eq!(check_address(DEFAULT_ROUTE, ip), Err(Refused::ThisHost), "{ip}");
         }
         for ip in ["192.0.2.1", "2001:db8::1", "fd77:9::"] {
-            assert_eq!(check_address(Route::Local, ip), Err(Refused::ThisComputer), "{ip}");
+            assert_eq!(check_address(Route::Local, ip), Err(Refused::ThisHost), "{ip}");
         }
     }
 

@@ -21,7 +21,7 @@ pub enum Query {
     /// The configuration with this hash, as JSON. The answer is empty if the hash is unknown.
     Config(ConfigHash),
     /// A Raft message or a proposal for the Raft leader, in the cluster store's own encoding.
-    Registry(#[serde(with = "codec::byte_string")] Vec<u8>),
+    ClusterStore(#[serde(with = "codec::byte_string")] Vec<u8>),
     /// The receiving node's gossip version and applied cluster store index. The answer is a [`NodeVersions`].
     Version,
     /// The node answers when it has seen all these versions, or after a timeout.
@@ -95,7 +95,7 @@ pub enum Query {
     /// The node's wall clock. The answer has the microseconds since 1970 in eight bytes, most significant first.
     Clock,
     /// From format level 4 on, a call on a directory of backups, in the encoding of `skein-backups`.
-    BackupFolder(#[serde(with = "codec::byte_string")] Vec<u8>),
+    BackupDirectory(#[serde(with = "codec::byte_string")] Vec<u8>),
     /// From format level 4 on. The answer has the [`VolumeSizes`](crate::disk::VolumeSizes) of the app on the node.
     VolumeSizes(AppId),
     /// From format level 4 on: the sender restarts, so requests for it wait for its next connection. The answer is empty.
@@ -132,9 +132,9 @@ impl Query {
             Self::StopIdle { .. }
             | Self::SlotFree(_)
             | Self::Activity
-            | Self::Registry(_)
+            | Self::ClusterStore(_)
             | Self::Backups(_)
-            | Self::BackupFolder(_)
+            | Self::BackupDirectory(_)
             | Self::VolumeSizes(_)
             | Self::Images(_) => RelayPolicy::Instead,
             Self::Api(call) if call.method != "GET" => RelayPolicy::Instead,

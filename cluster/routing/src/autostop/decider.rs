@@ -6,26 +6,26 @@
 
 use std::collections::BTreeSet;
 
+use skein_model::cluster_view::{AppView, ClusterView};
 use skein_model::id::{AppId, NodeNumber};
 use skein_model::random::{Random as _, Seed};
 use skein_model::region::RegionCode;
-use skein_model::snapshot::{AppView, Snapshot};
 
 /// The nodes that can decide for an app in a region, in order of priority: live nodes of that region that
 /// host Machines of the app. The next node is asked when the first one does not answer.
-pub fn deciders(app: &AppView, region: RegionCode, snapshot: &Snapshot) -> Vec<NodeNumber> {
+pub fn deciders(app: &AppView, region: RegionCode, cluster_view: &ClusterView) -> Vec<NodeNumber> {
     let hosts: BTreeSet<NodeNumber> = app
         .machines
         .values()
         .filter(|machine| machine.region == region && !machine.record.state.is_final())
         .map(|machine| machine.node)
-        .filter(|node| snapshot.nodes.get(node).is_some_and(|node| node.alive))
+        .filter(|node| cluster_view.nodes.get(node).is_some_and(|node| node.alive))
         .collect();
     ranked(app.app.id, region, hosts)
 }
 
-pub fn decides(own: NodeNumber, app: &AppView, region: RegionCode, snapshot: &Snapshot) -> bool {
-    deciders(app, region, snapshot).first() == Some(&own)
+pub fn decides(own: NodeNumber, app: &AppView, region: RegionCode, cluster_view: &ClusterView) -> bool {
+    deciders(app, region, cluster_view).first() == Some(&own)
 }
 
 fn ranked(app: AppId, region: RegionCode, nodes: impl IntoIterator<Item = NodeNumber>) -> Vec<NodeNumber> {

@@ -9,11 +9,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use skein_model::cluster_view::{ClusterView, MachineView};
 use skein_model::id::{AppId, MachineId, NodeNumber};
 use skein_model::load::LoadClass;
 use skein_model::machine::MachineState;
 use skein_model::region::RegionCode;
-use skein_model::snapshot::{MachineView, Snapshot};
 
 use crate::autostop::{node_can_act, starts_on};
 
@@ -161,17 +161,17 @@ impl Starter {
         &mut self,
         now: Instant,
         regional_port: RegionalPort,
-        snapshot: &Snapshot,
+        cluster_view: &ClusterView,
     ) -> Vec<StoppedMachine> {
         let (app, port, region) = regional_port;
         let demand = self.demand(now, regional_port);
-        let Some(app) = snapshot.apps.get(&app) else { return Vec::new() };
+        let Some(app) = cluster_view.apps.get(&app) else { return Vec::new() };
         self.update_attempts(now, app.machines.values());
         let mut running = Vec::new();
         let mut starting = Vec::new();
         let mut stopped = Vec::new();
         for machine in app.machines.values().filter(|machine| machine.region == region) {
-            match self.status(machine, port, snapshot) {
+            match self.status(machine, port, cluster_view) {
                 Some(MachineStatus::Running(machine)) => running.push(machine),
                 Some(MachineStatus::Starting(soft)) => starting.push(soft),
                 Some(MachineStatus::Available(machine)) => stopped.push(machine),
@@ -200,10 +200,10 @@ impl Starter {
 
     /// How the Machine counts for that port: running, starting or available. `None` when the Machine does not
     /// count.
-    fn status(&self, machine: &MachineView, port: u16, snapshot: &Snapshot) -> Option<MachineStatus> {
+    fn status(&self, machine: &MachineView, port: u16, cluster_view: &ClusterView) -> Option<MachineStatus> {
         let record = &machine.record;
         let config =
-            machine.config.as_ref().filter(|_| !record.cordoned && node_can_act(machine, snapshot))?;
+            machine.config.as_ref().filter(|_| !record.cordoned && node_can_act(machine, cluster_view))?;
         let (_, service, _) = config.tcp_service(port)?;
         let soft = service.limits().soft;
         let attempt = self.attempts.get(&record.id);
@@ -238,9 +238,9 @@ impl Starter {
 
     /// Updates the recorded starts from the Machines' states. Call this whenever Machines may have changed.
     /// Otherwise a Machine that became ready and stopped later would count as one whose start failed.
-    pub fn update(&mut self, now: Instant, snapshot: &Snapshot) {
+    pub fn update(&mut self, now: Instant, cluster_view: &ClusterView) {
         let apps: BTreeSet<AppId> = self.attempts.values().map(|attempt| attempt.app).collect();
-        let apps = apps.iter().filter_map(|app| snapshot.apps.get(app));
+        let apps = apps.iter().filter_map(|app| cluster_view.apps.get(app));
         self.update_attempts(now, apps.flat_map(|app| app.machines.values()));
     }
 

@@ -8,11 +8,11 @@
 
 use std::collections::BTreeMap;
 
+use skein_model::cluster_view::{AppView, ClusterView, MachineView};
 use skein_model::id::{MachineId, NodeNumber, ProcessGroup};
 use skein_model::load::LoadClass;
 use skein_model::machine::MachineState;
 use skein_model::region::RegionCode;
-use skein_model::snapshot::{AppView, MachineView, Snapshot};
 
 use crate::autostop::{IdleAction, idle_action, min_running, node_can_act};
 
@@ -135,12 +135,12 @@ pub fn check_stop(
 pub fn running(
     app: &AppView,
     region: RegionCode,
-    snapshot: &Snapshot,
+    cluster_view: &ClusterView,
     load: impl Fn(MachineId) -> u32,
 ) -> BTreeMap<ProcessGroup, Vec<Running>> {
     let mut groups: BTreeMap<ProcessGroup, Vec<Running>> = BTreeMap::new();
     for machine in app.machines.values().filter(|machine| machine.region == region) {
-        if let Some(running) = running_machine(machine, snapshot, &load) {
+        if let Some(running) = running_machine(machine, cluster_view, &load) {
             groups.entry(machine.record.group.clone()).or_default().push(running);
         }
     }
@@ -149,12 +149,13 @@ pub fn running(
 
 fn running_machine(
     machine: &MachineView,
-    snapshot: &Snapshot,
+    cluster_view: &ClusterView,
     load: impl Fn(MachineId) -> u32,
 ) -> Option<Running> {
     let record = &machine.record;
     let accepts_requests = record.state == MachineState::Started && record.healthy && !record.cordoned;
-    let config = machine.config.as_ref().filter(|_| accepts_requests && node_can_act(machine, snapshot))?;
+    let config =
+        machine.config.as_ref().filter(|_| accepts_requests && node_can_act(machine, cluster_view))?;
     let at_soft = record.load > LoadClass::BelowSoft;
     Some(Running {
         id: record.id,

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use imbl::OrdMap;
 use proptest::prelude::*;
+use skein_model::cluster_view::{AppView, ClusterView, MachineView, NodeView};
 use skein_model::facts::App;
 use skein_model::id::{AppId, MachineId, NetworkId, NodeNumber, OrgId};
 use skein_model::key::NodeRecord;
@@ -13,7 +14,6 @@ use skein_model::machine::MachineState;
 use skein_model::random::Seed;
 use skein_model::record::MachineRecord;
 use skein_model::region::Regions;
-use skein_model::snapshot::{AppView, MachineView, NodeView, Snapshot};
 use skein_model::suspicion::Proximity;
 use skein_testing as testing;
 use ulid::Ulid;
@@ -297,7 +297,7 @@ const EDGE: u64 = 99;
 const NO_CONFIG: &str = " ";
 use MachineState::{Failed, Started, Starting, Stopped, Suspended};
 
-fn snapshot(machines: &[TestMachine]) -> Snapshot {
+fn cluster_view(machines: &[TestMachine]) -> ClusterView {
     let app = App {
         id: WEB,
         name: "web".parse().unwrap(),
@@ -305,7 +305,7 @@ fn snapshot(machines: &[TestMachine]) -> Snapshot {
         network: NetworkId(1),
         created_ms: 0,
     };
-    let mut snapshot = Snapshot::default();
+    let mut cluster_view = ClusterView::default();
     let mut views = OrdMap::new();
     for machine in machines {
         let node = NodeNumber(machine.id as u32);
@@ -336,10 +336,10 @@ fn snapshot(machines: &[TestMachine]) -> Snapshot {
             confirmed: facts.confirmed,
             machines: OrdMap::new(),
         };
-        snapshot.nodes.insert(node, Arc::new(node_view));
+        cluster_view.nodes.insert(node, Arc::new(node_view));
     }
-    snapshot.apps.insert(WEB, Arc::new(AppView { app: Arc::new(app), machines: views }));
-    snapshot
+    cluster_view.apps.insert(WEB, Arc::new(AppView { app: Arc::new(app), machines: views }));
+    cluster_view
 }
 
 fn regional_port() -> start::RegionalPort {
@@ -348,7 +348,7 @@ fn regional_port() -> start::RegionalPort {
 
 fn due_starts(starter: &mut Starter, now: Instant, machines: &[TestMachine]) -> Vec<u64> {
     starter
-        .take_due_starts(now, regional_port(), &snapshot(machines))
+        .take_due_starts(now, regional_port(), &cluster_view(machines))
         .iter()
         .map(|machine| machine.id.bits())
         .collect()
@@ -451,12 +451,12 @@ fn machine_that_ran_and_stopped_can_be_started_again_at_once() {
     starter.report_demand(begin, NodeNumber(1), regional_port(), Demand { waiting: 1, in_flight: 0 });
     assert_eq!(due_starts(&mut starter, begin, &[machine(1, "iad", Stopped)]), [1]);
     assert!(starter.has_attempts());
-    starter.update(begin, &snapshot(&[machine(1, "iad", Started)]));
+    starter.update(begin, &cluster_view(&[machine(1, "iad", Started)]));
     assert!(!starter.has_attempts());
     let ended = TestMachine { change: |record| record.changed_ms = 9, ..machine(1, "iad", Stopped) };
     assert_eq!(due_starts(&mut starter, begin, std::slice::from_ref(&ended)), [1]);
     let again = TestMachine { change: |record| record.changed_ms = 10, ..machine(1, "iad", Stopped) };
-    starter.update(begin, &snapshot(std::slice::from_ref(&again)));
+    starter.update(begin, &cluster_view(std::slice::from_ref(&again)));
     assert!(due_starts(&mut starter, begin, &[again]).is_empty(), "the start failed");
 }
 
@@ -506,11 +506,11 @@ fn decide_after_refusals(
     unready: &[u64],
     wait_history: WaitHistory,
 ) -> StartDecision {
-    let snapshot = snapshot(machines);
+    let cluster_view = cluster_view(machines);
     let regions = Regions::default();
     let proximity = RoundTrips(|node| u64::from(node - 1) * 50);
-    let app = &snapshot.apps[&WEB];
-    let verdicts = balance::verdicts(app, &snapshot, 80, constraint, &proximity, &Default::default(), 1);
+    let app = &cluster_view.apps[&WEB];
+    let verdicts = balance::verdicts(app, &cluster_view, 80, constraint, &proximity, &Default::default(), 1);
     let usable: Vec<_> = verdicts.iter().filter_map(|(_, verdict)| verdict.ok()).collect();
     let pick = balance::pick(&usable, constraint, &regions, &mut Seed::new(1));
     let refusals =
@@ -527,7 +527,7 @@ fn decide_after_refusals(
         has_preferred_machine: false,
     };
     let context = WakeContext {
-        snapshot: &snapshot,
+        cluster_view: &cluster_view,
         node: NodeNumber(EDGE as u32),
         proximity: &proximity,
         regions: &regions,

@@ -7,11 +7,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use skein_model::cluster_view::{ClusterView, MachineView};
 use skein_model::id::{MachineId, NodeNumber};
 use skein_model::machine::MachineState;
 use skein_model::region::{RegionCode, Regions};
 use skein_model::service::PublicPort;
-use skein_model::snapshot::{MachineView, Snapshot};
 use skein_model::suspicion::Proximity;
 use skein_model::wire::RefuseReason;
 
@@ -126,7 +126,7 @@ pub struct WakeRequest<'a> {
 #[derive(Clone, Copy)]
 pub struct WakeContext<'a> {
     /// The edge's cluster view.
-    pub snapshot: &'a Snapshot,
+    pub cluster_view: &'a ClusterView,
     /// The edge's own node.
     pub node: NodeNumber,
     /// The round trips to the nodes.
@@ -348,7 +348,7 @@ fn will_return(
     if machine.node == context.node {
         return false;
     }
-    let node = context.snapshot.nodes.get(&machine.node);
+    let node = context.cluster_view.nodes.get(&machine.node);
     let draining_since = node.and_then(|node| node.draining_ms);
     let is_leaving = match passed_over {
         PassedOver::Draining | PassedOver::Unhealthy | PassedOver::Unconfigured => draining_since.is_some(),
@@ -383,7 +383,7 @@ fn started_recently(machine: &MachineView, now_ms: u64) -> bool {
 /// Whether traffic may start the Machine, and its node can do so now.
 fn may_start(machine: &MachineView, request: WakeRequest<'_>, context: WakeContext<'_>) -> bool {
     !machine.record.cordoned
-        && node_can_act(machine, context.snapshot)
+        && node_can_act(machine, context.cluster_view)
         && match machine.last_config() {
             Some(config) => starts_on(config, request.port),
             // The configuration has not arrived yet. Assume that traffic may start the Machine.

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use skein_model::cluster_view::MachineView;
 use skein_model::code::ErrorCode;
 use skein_model::id::{MachineId, NodeName, NodeNumber};
 use skein_model::region::{RegionCode, Regions};
-use skein_model::snapshot::MachineView;
 use skein_model::wire::RefuseReason;
 use smallvec::SmallVec;
 

@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use http::Method;
 use proptest::prelude::*;
+use skein_model::cluster_view::MachineView;
 use skein_model::code::ErrorCode;
 use skein_model::id::{MachineId, NodeNumber, RequestId, TraceId};
 use skein_model::load::Limits;
 use skein_model::machine::MachineState;
 use skein_model::random::Seed;
 use skein_model::region::Regions;
-use skein_model::snapshot::MachineView;
 use skein_model::wire::RefuseReason;
 use skein_testing as testing;
 use ulid::Ulid;

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
+use skein_model::cluster_view::AppView;
 use skein_model::id::{AppId, MachineId};
 use skein_model::region::RegionCode;
-use skein_model::snapshot::AppView;
 
 use super::{Fallback, Replay};
 

@@ -1,9 +1,9 @@
 //! Determines the target of a replay instruction, and whether the source may send requests to it.
 
+use skein_model::cluster_view::{AppView, ClusterView};
 use skein_model::code::ErrorCode;
 use skein_model::facts::ReplayDenied;
 use skein_model::id::{AppId, MachineId};
-use skein_model::snapshot::{AppView, Snapshot};
 
 use super::Replay;
 use crate::balance::Constraint;
@@ -54,13 +54,13 @@ pub fn resolve(
     replay: &Replay,
     app: &AppView,
     source: MachineId,
-    snapshot: &Snapshot,
+    cluster_view: &ClusterView,
 ) -> Result<Target, ReplayRefusal> {
     let target = match &replay.app {
         None => app,
         Some(name) => {
-            let target = snapshot.app_by_name(name).ok_or_else(|| ReplayRefusal::NoApp(name.clone()))?;
-            snapshot.registry.may_replay(&app.app, &target.app).map_err(|denied| match denied {
+            let target = cluster_view.app_by_name(name).ok_or_else(|| ReplayRefusal::NoApp(name.clone()))?;
+            cluster_view.cluster_store.may_replay(&app.app, &target.app).map_err(|denied| match denied {
                 ReplayDenied::Network => ReplayRefusal::Network(name.clone()),
                 ReplayDenied::Organization => ReplayRefusal::Organization(name.clone()),
             })?;

@@ -41,7 +41,7 @@ impl AttemptTarget {
 }
 
 fn relay_for<S>(inputs: &RoutingInputs<'_, S>, to: NodeNumber) -> Option<NodeNumber> {
-    relay::via(inputs.snapshot, inputs.proximity, inputs.regions, inputs.node, to)
+    relay::via(inputs.cluster_view, inputs.proximity, inputs.regions, inputs.node, to)
 }
 
 impl<S: EdgeResources> Routing<S> {
@@ -64,7 +64,7 @@ impl<S: EdgeResources> Routing<S> {
         //
         // This check must precede `on_more_slots` below: the free slots of an unreachable Machine are no reason to wake
         // the next queued request.
-        if may_relay && relay::is_out_of_reach(inputs.snapshot, inputs.proximity, machine.node) {
+        if may_relay && relay::is_out_of_reach(inputs.cluster_view, inputs.proximity, machine.node) {
             self.skip_unreachable_machine(machine, inputs);
             return Choice::Reconsider;
         }
@@ -79,7 +79,7 @@ impl<S: EdgeResources> Routing<S> {
             None
         };
         if let Some(via) = via {
-            let name = inputs.snapshot.registry.node(via).map(|node| node.name.clone());
+            let name = inputs.cluster_view.cluster_store.node(via).map(|node| node.name.clone());
             self.log(inputs.now).relayed(machine.record.id, via, name);
             inputs.shared.count(Event::Relayed);
         }

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
+use skein_model::cluster_view::AppView;
 use skein_model::code::ErrorCode;
 use skein_model::id::MachineId;
 use skein_model::random::Random;
-use skein_model::snapshot::AppView;
 use smallvec::SmallVec;
 
 use super::resources::{DecisionReport, EdgeResources, Event, RoutingInputs};
@@ -25,7 +25,7 @@ impl<S: EdgeResources> Routing<S> {
         if let Some(pause) = self.take_pause() {
             return Choice::Wait(Wait::Pause(pause));
         }
-        let Some(app) = inputs.snapshot.apps.get(&self.route.app) else {
+        let Some(app) = inputs.cluster_view.apps.get(&self.route.app) else {
             return Choice::Fail(RoutingError::new(Cause::NoMachine, ErrorCode::PR01));
         };
         let verdicts = self.machine_verdicts(app, inputs);
@@ -133,10 +133,10 @@ impl<S: EdgeResources> Routing<S> {
     /// Returns a verdict on each Machine of the app: either a candidate for this request, or the reason why the Machine
     /// is passed over.
     fn machine_verdicts<'a>(&self, app: &'a AppView, inputs: &RoutingInputs<'_, S>) -> balance::Verdicts<'a> {
-        let RoutingInputs { snapshot, proximity, estimates, now_ms, .. } = *inputs;
+        let RoutingInputs { cluster_view, proximity, estimates, now_ms, .. } = *inputs;
         let mut verdicts = balance::verdicts(
             app,
-            snapshot,
+            cluster_view,
             self.arrival.port,
             &self.route.constraint,
             proximity,
@@ -156,7 +156,7 @@ impl<S: EdgeResources> Routing<S> {
 
     /// Whether any running Machine could take the request if it had a free slot.
     pub(super) fn has_candidate(&self, inputs: &RoutingInputs<'_, S>) -> bool {
-        let app = inputs.snapshot.apps.get(&self.route.app);
+        let app = inputs.cluster_view.apps.get(&self.route.app);
         app.is_some_and(|app| self.machine_verdicts(app, inputs).iter().any(|(_, verdict)| verdict.is_ok()))
     }
 
@@ -181,12 +181,12 @@ impl<S: EdgeResources> Routing<S> {
             wait_history,
             has_preferred_machine: self.has_preferred_machine(),
         };
-        let RoutingInputs { snapshot, node, proximity, regions, now_ms, .. } = *inputs;
+        let RoutingInputs { cluster_view, node, proximity, regions, now_ms, .. } = *inputs;
         wake::decide_start(
             verdicts,
             pick,
             request,
-            WakeContext { snapshot, node, proximity, regions, now_ms },
+            WakeContext { cluster_view, node, proximity, regions, now_ms },
         )
     }
 

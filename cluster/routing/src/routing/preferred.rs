@@ -6,9 +6,9 @@
 
 use std::time::{Duration, Instant};
 
+use skein_model::cluster_view::AppView;
 use skein_model::code::ErrorCode;
 use skein_model::id::MachineId;
-use skein_model::snapshot::AppView;
 
 use super::resources::{EdgeResources, Event, RoutingInputs};
 use super::state::{MachineChoice, NamedMachine, RelayState};

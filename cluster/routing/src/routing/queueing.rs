@@ -57,7 +57,7 @@ impl<S: EdgeResources> Routing<S> {
             Some(queued) if !awaits_only_start || self.has_preferred_machine() => queued.until,
             Some(_) | None => self.deadline,
         };
-        Choice::Wait(Wait::Turn { until, or_snapshot_change: self.waiting.start.is_some() })
+        Choice::Wait(Wait::Turn { until, or_cluster_view_change: self.waiting.start.is_some() })
     }
 
     /// Keeps the request's position in the queue, or adds the request.

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use http::HeaderMap;
+use skein_model::cluster_view::AppView;
 use skein_model::code::ErrorCode;
 use skein_model::id::{AppId, MachineId};
-use skein_model::snapshot::AppView;
 
 use super::resources::{EdgeResources, Event, RoutingInputs};
 use super::rewrite::RequestRewrite;
@@ -61,7 +61,7 @@ impl<S: EdgeResources> Routing<S> {
         entry: &Arc<Entry>,
         inputs: &RoutingInputs<'_, S>,
     ) -> Result<(), RoutingError> {
-        let Some(app) = inputs.snapshot.apps.get(&origin) else {
+        let Some(app) = inputs.cluster_view.apps.get(&origin) else {
             return Err(RoutingError::new(super::Cause::NotReplayed, ErrorCode::PA04));
         };
         self.redirect(app, &entry.replay, entry.source, inputs)?;
@@ -100,7 +100,7 @@ impl<S: EdgeResources> Routing<S> {
             &entry.description.of,
             error.code.as_str(),
         );
-        let Some(app) = inputs.snapshot.apps.get(&origin) else { return false };
+        let Some(app) = inputs.cluster_view.apps.get(&origin) else { return false };
         self.route_to(origin, Default::default());
         (self.replay.rewrite, self.replay.fallback, self.replay.count) = (None, None, 0);
         self.apply_selection(app, selection);
@@ -121,7 +121,7 @@ impl<S: EdgeResources> Routing<S> {
         let new_state = || {
             Some(ReplayCacheState::new(
                 app,
-                key(inputs.snapshot.apps.get(&app)?)?,
+                key(inputs.cluster_view.apps.get(&app)?)?,
                 ClientSelection::default(),
                 mark,
             ))

@@ -3,9 +3,9 @@
 use std::time::{Duration, Instant};
 
 use http::{HeaderMap, HeaderValue};
+use skein_model::cluster_view::{AppView, MachineView};
 use skein_model::code::ErrorCode;
 use skein_model::id::MachineId;
-use skein_model::snapshot::{AppView, MachineView};
 
 use super::resources::{EdgeResources, Event, RoutingInputs};
 use super::rewrite::RequestRewrite;
@@ -74,7 +74,7 @@ impl<S: EdgeResources> Routing<S> {
         // next.
         (self.replay.fallback, self.replay.until) = (None, None);
         let source_rewrite = self.replay.rewrite.take();
-        let Some(app) = inputs.snapshot.apps.get(&self.route.app) else {
+        let Some(app) = inputs.cluster_view.apps.get(&self.route.app) else {
             self.ended = Some(RoutingError::new(Cause::NoMachine, ErrorCode::PR01));
             return;
         };
@@ -157,10 +157,10 @@ impl<S: EdgeResources> Routing<S> {
         source: MachineId,
         inputs: &RoutingInputs<'_, S>,
     ) -> Result<(), RoutingError> {
-        let target = replay::resolve(replay, app, source, inputs.snapshot).map_err(|refusal| {
+        let target = replay::resolve(replay, app, source, inputs.cluster_view).map_err(|refusal| {
             RoutingError::new(Cause::NotReplayed, refusal.code()).because(refusal.to_string())
         })?;
-        let target_app = inputs.snapshot.apps.get(&target.app);
+        let target_app = inputs.cluster_view.apps.get(&target.app);
         let target_app = target_app.ok_or_else(|| RoutingError::new(Cause::NotReplayed, ErrorCode::PA04))?;
         self.route_to(target.app, target.constraint);
         if let (Some(machine), None) = (&replay.prefer_instance, &replay.instance) {
@@ -242,16 +242,15 @@ impl<S: EdgeResources> Routing<S> {
     pub(super) fn fall_back(&mut self, error: &RoutingError, inputs: &RoutingInputs<'_, S>) -> bool {
         let Some(fallback) = self.replay.fallback.take() else { return false };
         let FallbackRoute { fallback_target, replays, since, attempts, source_rewrite } = *fallback;
-        if !inputs.snapshot.apps.contains_key(&fallback_target.app) {
+        if !inputs.cluster_view.apps.contains_key(&fallback_target.app) {
             return false;
         }
         let attempts = self.history.attempts - attempts;
         let reason = Reason::of(self.time_left(inputs.now).is_zero(), attempts);
-        let last_attempt = self
-            .history
-            .target
-            .filter(|_| attempts > 0)
-            .and_then(|(machine, node)| Some((machine, inputs.snapshot.nodes.get(&node)?.record.region)));
+        let last_attempt =
+            self.history.target.filter(|_| attempts > 0).and_then(|(machine, node)| {
+                Some((machine, inputs.cluster_view.nodes.get(&node)?.record.region))
+            });
         let elapsed = inputs.now.saturating_duration_since(since);
         self.log(inputs.now).returned_to_origin(fallback_target.source, reason, error.code, elapsed);
         inputs.shared.count(Event::FellBack);

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use skein_model::cluster_view::ClusterView;
 use skein_model::code::ErrorCode;
 use skein_model::id::{AppId, MachineId, NodeNumber};
 use skein_model::region::Regions;
-use skein_model::snapshot::Snapshot;
 use skein_model::suspicion::Proximity;
 use skein_model::wire::Route as InvalidatedRoute;
 
@@ -20,7 +20,7 @@ use crate::replay::cache::table::{Entry, InsertResult};
 
 /// The edge's knowledge at the time of a decision.
 pub struct RoutingInputs<'a, S> {
-    pub snapshot: &'a Snapshot,
+    pub cluster_view: &'a ClusterView,
     /// Round-trip times to nodes, and which nodes are suspect.
     pub proximity: &'a (dyn Proximity + Sync),
     pub regions: &'a Regions,
@@ -40,7 +40,7 @@ pub struct RoutingInputs<'a, S> {
 
 impl<S> std::fmt::Debug for RoutingInputs<'_, S> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("RoutingInputs").field("snapshot", &self.snapshot.version).finish_non_exhaustive()
+        f.debug_struct("RoutingInputs").field("cluster_view", &self.cluster_view.version).finish_non_exhaustive()
     }
 }
 

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use skein_model::cluster_view::MachineView;
 use skein_model::code::ErrorCode;
-use skein_model::snapshot::MachineView;
 use skein_model::wire::RefuseReason;
 
 use super::resources::{EdgeResources, Event, RoutingInputs};
@@ -145,7 +145,7 @@ impl<S: EdgeResources> Routing<S> {
 
     /// Excludes the app's other Machines on the same node, since each refusal would cost a round trip.
     fn exclude_neighbours(&mut self, machine: &MachineView, inputs: &RoutingInputs<'_, S>) {
-        let Some(app) = inputs.snapshot.apps.get(&self.route.app) else { return };
+        let Some(app) = inputs.cluster_view.apps.get(&self.route.app) else { return };
         let excluded = &mut self.route.constraint.exclude;
         for (id, node) in app.machines.keys() {
             if *node == machine.node && !excluded.contains(id) {

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use skein_model::cluster_view::MachineView;
 use skein_model::code::ErrorCode;
 use skein_model::id::{AppId, NodeNumber};
-use skein_model::snapshot::MachineView;
 
 /// The next action of the caller.
 #[derive(Debug)]
@@ -95,7 +95,7 @@ pub enum Wait {
         /// When the wait times out.
         until: Instant,
         /// Whether a new cluster view also ends the wait, since it may contain the Machine that is being started.
-        or_snapshot_change: bool,
+        or_cluster_view_change: bool,
     },
 }
 

@@ -3,12 +3,12 @@ use std::sync::{Arc, LazyLock};
 
 use http::HeaderMap;
 use proptest::prelude::*;
+use skein_model::cluster_view::{ClusterView, MachineView};
 use skein_model::facts::App;
 use skein_model::id::{NetworkId, OrgId};
 use skein_model::machine::MachineConfig;
 use skein_model::random::Seed;
 use skein_model::region::Regions;
-use skein_model::snapshot::{MachineView, Snapshot};
 use skein_model::wire::RefuseReason;
 use skein_testing as testing;
 use ulid::Ulid;
@@ -82,7 +82,7 @@ impl EdgeResources for Edge {
 /// A request and its environment.
 struct Test {
     edge: Edge,
-    snapshot: Snapshot,
+    cluster_view: ClusterView,
     regions: Regions,
     rng: Seed,
     now: Instant,
@@ -121,9 +121,16 @@ impl Test {
         let view = AppView { app: Arc::new(app), machines };
         let now = testing::instant();
         let routing = Routing::new(&view, 80, selection, 0, now, TIMEOUTS);
-        let snapshot =
-            Snapshot { apps: [(APP, Arc::new(view))].into_iter().collect(), ..Snapshot::default() };
-        Self { edge: Edge::default(), snapshot, regions: Regions::default(), rng: Seed::new(1), now, routing }
+        let cluster_view =
+            ClusterView { apps: [(APP, Arc::new(view))].into_iter().collect(), ..ClusterView::default() };
+        Self {
+            edge: Edge::default(),
+            cluster_view,
+            regions: Regions::default(),
+            rng: Seed::new(1),
+            now,
+            routing,
+        }
     }
 
     fn plain(regions: &[&str]) -> Self {
@@ -131,8 +138,8 @@ impl Test {
     }
 
     fn next(&mut self) -> Step {
-        let Self { edge, snapshot, regions, rng, now, routing } = self;
-        routing.next(&inputs(edge, snapshot, regions, *now), rng)
+        let Self { edge, cluster_view, regions, rng, now, routing } = self;
+        routing.next(&inputs(edge, cluster_view, regions, *now), rng)
     }
 
     /// The target of the next attempt, or the error code with which the request ends.
@@ -153,8 +160,8 @@ impl Test {
     }
 
     fn fail(&mut self, target: &AttemptTarget, failed: Failed, request: Repeatable) {
-        let Self { edge, snapshot, regions, now, routing, .. } = self;
-        routing.on_failure(target, failed, request, &inputs(edge, snapshot, regions, *now));
+        let Self { edge, cluster_view, regions, now, routing, .. } = self;
+        routing.on_failure(target, failed, request, &inputs(edge, cluster_view, regions, *now));
     }
 
     /// Makes an attempt that fails in this way. Returns the Machine's id.
@@ -167,7 +174,7 @@ impl Test {
     /// Makes an attempt that gets this replay instruction as the response.
     fn replay(&mut self, instruction: &str) {
         let target = self.attempt().unwrap();
-        let Self { edge, snapshot, regions, now, routing, .. } = self;
+        let Self { edge, cluster_view, regions, now, routing, .. } = self;
         let instruction = Instruction {
             form: Form::Header,
             text: Ok(instruction.as_bytes().to_vec()),
@@ -175,18 +182,18 @@ impl Test {
             source: &target.machine,
             max_path: 1_000,
         };
-        routing.on_instruction(&instruction, &inputs(edge, snapshot, regions, *now));
+        routing.on_instruction(&instruction, &inputs(edge, cluster_view, regions, *now));
     }
 
     fn body(&mut self, body: Result<(), BodyError>) {
-        let Self { edge, snapshot, regions, now, routing, .. } = self;
+        let Self { edge, cluster_view, regions, now, routing, .. } = self;
         let client = Client { headers: &HeaderMap::new(), body, unix_us: 1 };
-        routing.on_body(client, |_| None, &inputs(edge, snapshot, regions, *now));
+        routing.on_body(client, |_| None, &inputs(edge, cluster_view, regions, *now));
     }
 
     fn wake(&mut self, woken: WaitEnd) {
-        let Self { edge, snapshot, regions, now, routing, .. } = self;
-        routing.on_wake(woken, &inputs(edge, snapshot, regions, *now));
+        let Self { edge, cluster_view, regions, now, routing, .. } = self;
+        routing.on_wake(woken, &inputs(edge, cluster_view, regions, *now));
     }
 
     fn header(&self, name: &str) -> Option<String> {
@@ -197,12 +204,12 @@ impl Test {
 
 fn inputs<'a>(
     edge: &'a Edge,
-    snapshot: &'a Snapshot,
+    cluster_view: &'a ClusterView,
     regions: &'a Regions,
     now: Instant,
 ) -> RoutingInputs<'a, Edge> {
     RoutingInputs {
-        snapshot,
+        cluster_view,
         proximity: &AllNear,
         regions,
         estimates: &NO_ESTIMATES,
@@ -234,7 +241,7 @@ fn full_machines_are_tried_again_after_a_wait() {
         ];
         tried.sort_unstable();
         assert_eq!(tried, [1, 2, 3]);
-        assert!(matches!(test.next(), Step::Wait(Wait::Turn { or_snapshot_change: false, .. })));
+        assert!(matches!(test.next(), Step::Wait(Wait::Turn { or_cluster_view_change: false, .. })));
         test.wake(WaitEnd::Turn);
     }
     assert!(test.attempt_and_fail(FULL).is_ok());

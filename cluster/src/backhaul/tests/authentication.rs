@@ -223,13 +223,13 @@ async fn random_packets_do_not_disturb_connections() {
 }
 
 #[tokio::test]
-async fn replaced_authority_is_accepted_only_for_the_keys_that_the_registry_lists() {
+async fn replaced_authority_is_accepted_only_for_the_keys_that_the_cluster_store_lists() {
     let (mut cluster, [a, _slow]) = Cluster::start_nodes();
     let minted = cluster.start(cluster.identity(9), |_| ());
     minted.backhaul.set_peers(&cluster.peers);
     assert!(minted.echo(1, "before").await.is_ok(), "the CA vouches for a node that has just joined");
 
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let authority = Authority::succeed(cluster.authority.certificate()).unwrap();
     let key = crate::identity::DataKey::generate();
     let offered = skein_model::wire::ClusterKeys {
@@ -238,10 +238,10 @@ async fn replaced_authority_is_accepted_only_for_the_keys_that_the_registry_list
     };
     let authority_key = authority.seal(&key);
     let certificate = offered.authority.clone();
-    a.identity.accept_keys(folder.path(), offered).unwrap();
+    a.identity.accept_keys(directory.path(), offered).unwrap();
     let settings =
         skein_model::facts::Settings { authority: certificate, authority_key, ..skein_testing::settings() };
-    assert_eq!(a.identity.renew(folder.path(), &settings), Ok(true));
+    assert_eq!(a.identity.renew(directory.path(), &settings), Ok(true));
     a.backhaul.close_unregistered();
     a.conns(2).iter().for_each(|conn| conn.connection.close(close_codes::REPLACED, b""));
 

@@ -272,7 +272,7 @@ async fn queries_succeed_on_a_lossy_link() {
         let backhaul = sender.backhaul.clone();
         queries.spawn(async move {
             let payload = vec![byte; 2_000];
-            backhaul.ask(number(to), Query::Registry(payload.clone()), DEADLINE).await.map(|answer| {
+            backhaul.ask(number(to), Query::ClusterStore(payload.clone()), DEADLINE).await.map(|answer| {
                 assert_eq!(answer[1..], payload);
             })
         });

@@ -68,7 +68,7 @@ async fn only_repeatable_queries_are_sent_on_two_paths() {
 }
 
 #[tokio::test]
-async fn registry_is_reached_around_a_cut_link_while_a_detour_exists() {
+async fn cluster_store_is_reached_around_a_cut_link_while_a_detour_exists() {
     let (_cluster, nodes) = Cluster::start_nodes::<3>();
     until_all_connected(&nodes).await;
     cut_links(&nodes, &[(1, 2), (2, 1)]);

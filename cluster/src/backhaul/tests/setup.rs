@@ -67,7 +67,7 @@ impl Inbound for Handler {
     fn answer(&self, peer: NodeNumber, query: Query) -> BoxFuture<'static, Result<Bytes, String>> {
         self.note_thread("query");
         Box::pin(async move {
-            if let Query::Registry(bytes) = query {
+            if let Query::ClusterStore(bytes) = query {
                 return Ok(Bytes::from([&[peer.0 as u8], &bytes[..]].concat()));
             }
             if let Query::Explain(text) = query {
@@ -182,7 +182,7 @@ impl Node {
     }
 
     pub(super) async fn echo(&self, to: u32, text: &str) -> Result<Bytes, AskError> {
-        self.backhaul.ask(number(to), Query::Registry(text.into()), DEADLINE).await
+        self.backhaul.ask(number(to), Query::ClusterStore(text.into()), DEADLINE).await
     }
 }
 

@@ -5,7 +5,7 @@ use skein_model::facts::{Command, Proposal};
 use ulid::Ulid;
 
 use super::*;
-use crate::certificates::tests::registry;
+use crate::certificates::tests::cluster_store;
 use crate::certificates::{RootCa, import};
 
 const APP: AppId = AppId(Ulid(7));
@@ -21,7 +21,7 @@ impl Fixture {
     /// A cluster store with the app `web` and a local CA.
     fn new() -> Self {
         let key = DataKey::generate();
-        let facts = registry("localhost", Some(RootCa::generate("localhost").unwrap().seal(&key)));
+        let facts = cluster_store("localhost", Some(RootCa::generate("localhost").unwrap().seal(&key)));
         let edge = ClusterCertificates::new(key.clone());
         let mut fixture = Self { facts, edge, key, request: 100 };
         let name = "web".parse().unwrap();

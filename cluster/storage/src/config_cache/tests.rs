@@ -1,11 +1,11 @@
+use skein_model::cluster_view::{Changes, fold};
 use skein_model::machine::MachineConfig;
 use skein_model::record::MachineRecord;
-use skein_model::snapshot::{Changes, fold};
 use skein_testing as testing;
 
 use super::*;
 use skein_cluster::configs::hash_of;
-use skein_cluster::published_snapshot;
+use skein_cluster::published_view;
 
 /// A configuration with this image, as its hash and its JSON.
 fn config_entry(image: &str) -> (ConfigHash, Bytes) {
@@ -15,10 +15,10 @@ fn config_entry(image: &str) -> (ConfigHash, Bytes) {
 }
 
 /// A cluster view with one Machine for each configuration.
-fn snapshot_using(hashes: &[ConfigHash]) -> Snapshot {
+fn cluster_view_using(hashes: &[ConfigHash]) -> ClusterView {
     let records = (1..).zip(hashes).map(|(id, hash)| MachineRecord { config: *hash, ..testing::record(id) });
     let nodes = vec![testing::facts(testing::node(1, "iad"), 1, records)];
-    fold(&Snapshot::default(), Changes { nodes, ..Changes::default() })
+    fold(&ClusterView::default(), Changes { nodes, ..Changes::default() })
 }
 
 async fn hashes_after_reopening(path: &Path) -> Vec<ConfigHash> {
@@ -36,7 +36,7 @@ async fn configurations_survive_a_restart() {
     let (sender, receiver) = mpsc::channel(4);
     sender.send((hash, json)).await.unwrap();
     drop(sender);
-    cache.run(receiver, published_snapshot::channel(snapshot_using(&[])).1, CancellationToken::new()).await;
+    cache.run(receiver, published_view::channel(cluster_view_using(&[])).1, CancellationToken::new()).await;
 
     let (_, configs) = ConfigCache::open(&path).await.unwrap();
     assert_eq!((configs[0].0, configs[0].1.image.as_str(), configs.len()), (hash, "skein/hello", 1));
@@ -54,10 +54,10 @@ async fn unused_configuration_is_removed_after_ten_minutes() {
     cache.write(vec![used, unused]).await.unwrap();
 
     let start = Instant::now();
-    assert_eq!(cache.find_unused(&snapshot_using(&[]), start), []);
-    assert_eq!(cache.find_unused(&snapshot_using(&[used_hash]), start + KEEP_UNUSED / 2), []);
+    assert_eq!(cache.find_unused(&cluster_view_using(&[]), start), []);
+    assert_eq!(cache.find_unused(&cluster_view_using(&[used_hash]), start + KEEP_UNUSED / 2), []);
     assert_eq!(
-        cache.find_unused(&snapshot_using(&[]), start + KEEP_UNUSED),
+        cache.find_unused(&cluster_view_using(&[]), start + KEEP_UNUSED),
         [unused_hash],
         "`used_hash` stays: a Machine used it at `KEEP_UNUSED / 2`, which restarted its timer"
     );

@@ -9,8 +9,8 @@ use http::{StatusCode, response};
 use skein_clock as clock;
 use skein_cluster::backhaul::{FrameReceiver, FrameSender, FrameStream, OpenError, StreamError};
 use skein_model::attr;
+use skein_model::cluster_view::ClusterView;
 use skein_model::code::ErrorCode;
-use skein_model::snapshot::Snapshot;
 use skein_model::wire::{Frame, Preamble, Protocol, RefuseReason, RequestHead, Reset, ResponseHead, Target};
 use skein_routing::retry::Failure;
 use skein_routing::routing::{AttemptTarget, Failed, Routing};
@@ -31,7 +31,7 @@ use crate::shared::trace::Trace;
 #[derive(Clone, Copy)]
 struct AttemptPath<'a> {
     state: &'a ProxyState,
-    snapshot: &'a Snapshot,
+    cluster_view: &'a ClusterView,
     target: &'a AttemptTarget,
 }
 
@@ -41,17 +41,17 @@ impl ProxiedRequest<'_> {
     pub(crate) async fn send_remote(
         &mut self,
         state: &ProxyState,
-        snapshot: &Snapshot,
+        cluster_view: &ClusterView,
         target: &AttemptTarget,
         routing: &mut Routing<ProxyState>,
         trace: &Trace,
     ) -> Outcome {
-        let path = AttemptPath { state, snapshot, target };
+        let path = AttemptPath { state, cluster_view, target };
         if target.via.is_some() {
             state.peers.relay_started(target.machine.node);
         }
         let span = backhaul_span(trace, target);
-        span.set_app(&snapshot.registry, target.app);
+        span.set_app(&cluster_view.cluster_store, target.app);
         note_attempt(&span, routing);
         let traceparent = span.traceparent();
         // If the request is traced, the other node derives the Machine's trace context from the preamble.
@@ -243,17 +243,18 @@ impl AttemptPath<'_> {
 
     /// Whether to send the request elsewhere, which takes a retry from the app's budget.
     fn may_abandon(self, can_repeat: bool) -> bool {
-        let Self { state, snapshot, target } = self;
+        let Self { state, cluster_view, target } = self;
         let estimates = state.estimates.load();
-        target.try_abandon_silent_hop(can_repeat, &state.routing_inputs(snapshot, &estimates, clock::now()))
+        target
+            .try_abandon_silent_hop(can_repeat, &state.routing_inputs(cluster_view, &estimates, clock::now()))
     }
 
     /// The failure of an attempt that was given up because of its path. If there is another path, the failure
     /// says nothing about the Machine.
     fn failure(self, failed: Failed, is_budget_charged: bool) -> Failed {
-        let Self { state, snapshot, target } = self;
+        let Self { state, cluster_view, target } = self;
         let estimates = state.estimates.load();
-        let inputs = state.routing_inputs(snapshot, &estimates, clock::now());
+        let inputs = state.routing_inputs(cluster_view, &estimates, clock::now());
         Failed { is_stale: target.has_other_path(&inputs), is_budget_charged, ..failed }
     }
 
@@ -265,11 +266,11 @@ impl AttemptPath<'_> {
         abandoned: Pin<&mut impl Future<Output = ()>>,
         replay_until: Option<Instant>,
     ) -> Result<FrameStream, Failed> {
-        let Self { state, snapshot, target } = self;
+        let Self { state, cluster_view, target } = self;
         let node = target.next_hop();
         // If gossip has received nothing from this node for seconds, over any path, the attempt fails once the
         // node is suspect, even without an alternative. Later attempts fail at once while it stays suspect.
-        let is_dead = snapshot.nodes.get(&node).is_some_and(|node| !node.alive);
+        let is_dead = cluster_view.nodes.get(&node).is_some_and(|node| !node.alive);
         let timeout = || Err(OpenError::Timeout(state.backhaul.label(node)));
         let mut is_budget_charged = false;
         let opened = tokio::select! {
@@ -313,8 +314,8 @@ impl AttemptPath<'_> {
 
     /// Records that the worker has admitted the request, and its number of requests in flight.
     fn note_admission(self, load: u32) {
-        let Self { state, snapshot, target } = self;
-        state.estimates.of(target.machine.record.id, snapshot).record_worker_count(load, state.now_ms());
+        let Self { state, cluster_view, target } = self;
+        state.estimates.of(target.machine.record.id, cluster_view).record_worker_count(load, state.now_ms());
         self.note_relay_end(true);
     }
 

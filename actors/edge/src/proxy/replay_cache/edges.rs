@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use skein_cluster::SnapshotReader;
+use skein_cluster::ClusterViewReader;
 use skein_cluster::backhaul::Backhaul;
 use skein_model::wire::{Invalidation, Query, Route};
 use skein_model::{AppId, NodeNumber};
@@ -28,7 +28,7 @@ const MAX_IN_FLIGHT: usize = 32;
 #[derive(Debug)]
 pub(crate) struct Edges {
     node: NodeNumber,
-    reader: SnapshotReader,
+    reader: ClusterViewReader,
     backhaul: Backhaul,
     tasks: TaskTracker,
     /// The pending invalidations of each node. Each entry has a task that sends them.
@@ -41,7 +41,7 @@ pub(crate) struct Edges {
 impl Edges {
     pub(crate) fn new(
         node: NodeNumber,
-        reader: SnapshotReader,
+        reader: ClusterViewReader,
         backhaul: Backhaul,
         tasks: TaskTracker,
     ) -> Self {
@@ -57,8 +57,8 @@ impl Edges {
 
     /// Sends an invalidation of an app's route to all live nodes.
     pub(crate) fn invalidate(self: &Arc<Self>, app: AppId, route: &Arc<Route>) {
-        let snapshot = self.reader.load();
-        let others = snapshot.nodes.iter().filter(|(number, node)| node.alive && **number != self.node);
+        let cluster_view = self.reader.load();
+        let others = cluster_view.nodes.iter().filter(|(number, node)| node.alive && **number != self.node);
         let mut without_task = Vec::new();
         let mut outboxes = self.outboxes();
         for number in others.map(|(number, _)| *number) {

@@ -2,8 +2,8 @@
 
 use http::{HeaderMap, Uri};
 use ring::digest::{SHA256, digest};
+use skein_model::cluster_view::AppView;
 use skein_model::machine::Port;
-use skein_model::snapshot::AppView;
 use skein_model::wire::SessionKey;
 use skein_routing::replay::cache::cache_fields::{CacheKey, RequestSession};
 use skein_routing::replay::cache::invalidation::MAX_HOST;

@@ -8,8 +8,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use skein_cluster::metrics::{Durations, Families, Labels, Table};
 use skein_cluster::{LocalMachine, LocalReader};
 use skein_model::AppId;
+use skein_model::cluster_view::ClusterView;
 use skein_model::machine::MachineState;
-use skein_model::snapshot::Snapshot;
 
 use super::{AppCounters, HANDSHAKE_ERRORS, Metrics};
 use crate::shared::proxy_header_error::ProxyHeaderError;
@@ -40,7 +40,7 @@ impl Metrics {
     /// capacity that this node sent to an edge with a waiting request. `waiting` is the length of the queue.
     pub(crate) fn report(
         &self,
-        snapshot: &Snapshot,
+        cluster_view: &ClusterView,
         local: &LocalReader,
         hints: &AtomicU64,
         waiting: usize,
@@ -49,7 +49,7 @@ impl Metrics {
     ) -> Families {
         let node: Labels = vec![("region", region.to_owned()), ("host", host.to_owned())];
         let app_labels = |id: &AppId| -> Labels {
-            let app = snapshot.registry.app(*id);
+            let app = cluster_view.cluster_store.app(*id);
             let name = app.map_or_else(|| id.to_string(), |app| app.name.to_string());
             [("app", name)].into_iter().chain(node.iter().cloned()).collect()
         };

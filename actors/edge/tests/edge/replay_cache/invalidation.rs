@@ -124,7 +124,7 @@ async fn unreachable_edge_does_not_delay_invalidations_for_others() {
 #[tokio::test]
 async fn replays_for_a_host_name_over_255_bytes_are_not_cached() {
     let mut apps = Apps::with(HTTP, invalidating_target, caching_app, |_| {}).await;
-    let app = apps.cluster.snapshot(0).app_by_name("hello").unwrap().app.id;
+    let app = apps.cluster.cluster_view(0).app_by_name("hello").unwrap().app.id;
     let address = apps.cluster.dedicated(app);
     apps.cluster.publish();
     let edges = [apps.cluster.map(0, address, 80).await, apps.cluster.map(1, address, 80).await];

@@ -37,7 +37,7 @@ async fn request_goes_back_to_the_app_when_the_cached_target_is_gone() {
         }
         assert_eq!(apps.request_counts(), (1, 2), "{first}");
         let machine = MachineId::from_bits(2);
-        let app = apps.cluster.snapshot(0).app_by_name("target").unwrap().app.id;
+        let app = apps.cluster.cluster_view(0).app_by_name("target").unwrap().app.id;
         match loss {
             TargetLoss::MachineDestroyed => apps.cluster.destroy(machine),
             TargetLoss::AppDestroyed => apps.cluster.destroy_app(app),
@@ -77,7 +77,7 @@ async fn cached_instruction_is_not_applied_to_another_organizations_app() {
     for (org, network) in [(2, "default"), (1, "another")] {
         let mut apps = Apps::new(|_| cacheable_replay("app=target", "/x", "60")).await;
         assert_eq!(apps.get("/x").await.text(), "target");
-        let app = apps.cluster.snapshot(0).app_by_name("target").unwrap().app.id;
+        let app = apps.cluster.cluster_view(0).app_by_name("target").unwrap().app.id;
         apps.cluster.destroy_app(app);
         let new_owner = apps.cluster.app_of("target", org, network);
         let address = apps.target.address;
@@ -97,7 +97,7 @@ async fn cache_hits_count_towards_the_retry_budget_of_the_target() {
     apps.get("/x").await;
     let address = skein_testing::unused_address();
     apps.cluster.change(MachineId::from_bits(2), |machine| machine.address = address);
-    let target = apps.cluster.snapshot(0).app_by_name("target").unwrap().app.id;
+    let target = apps.cluster.cluster_view(0).app_by_name("target").unwrap().app.id;
     apps.cluster.machine(1, target, address, HTTP);
     apps.cluster.publish();
     for _ in 0..60 {

@@ -298,7 +298,7 @@ async fn force_self_requires_the_source_machine_and_prefer_self_only_its_app() {
         .await;
         let other = Server::with_handler(|_| text(200, "another of the app")).await;
         let (mut cluster, edge) = source_and_workers(&source, &[], HTTP, |_| {}).await;
-        let hello = cluster.snapshot(0).app_by_name("hello").unwrap().app.id;
+        let hello = cluster.cluster_view(0).app_by_name("hello").unwrap().app.id;
         cluster.machine(1, hello, other.address, HTTP);
         cluster.publish();
         let response = get(edge, "/").await;

@@ -191,7 +191,7 @@ async fn forced_machine_is_tried_up_to_five_times() {
     })
     .await;
     let (mut cluster, _servers, edge) = three_machines("", HTTP).await;
-    let app = cluster.snapshot(0).app_by_name("hello").unwrap().app.id;
+    let app = cluster.cluster_view(0).app_by_name("hello").unwrap().app.id;
     let flaky = cluster.machine(1, app, late.address, HTTP).to_string();
     let refusing = cluster.machine(1, app, skein_testing::unused_address(), HTTP).to_string();
     let unhealthy_machine = cluster.machine(1, app, late.address, HTTP);

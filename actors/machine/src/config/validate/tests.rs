@@ -216,7 +216,7 @@ proptest! {
 }
 
 #[test]
-fn volume_cannot_be_mounted_in_the_folders_of_skein_and_the_kernel() {
+fn volume_cannot_be_mounted_in_the_directories_of_skein_and_the_kernel() {
     let mount = |path| {
         validate(serde_json::json!({"image": "skein/hello", "mounts": [{"volume": "v", "path": path}]}))
     };

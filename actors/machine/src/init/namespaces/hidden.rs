@@ -47,13 +47,13 @@ fn mount_over(path: &Path, points: &mut MountPoints) -> io::Result<()> {
 ///
 /// A directory to which the Machine's user can add files stays this host's, because new files would be lost.
 fn separate_from_host(file: &Path, points: &mut MountPoints) -> io::Result<()> {
-    let folder = open_path(file.parent().unwrap_or(file))?;
-    let metadata = folder.metadata()?;
+    let directory = open_path(file.parent().unwrap_or(file))?;
+    let metadata = directory.metadata()?;
     if !points.is_own(&metadata) {
         if !points.is_read_only(&metadata) {
             return Ok(());
         }
-        points.replace_by_copy(&folder)?;
+        points.replace_by_copy(&directory)?;
     }
     match umount2(file, MntFlags::MNT_DETACH) {
         // Without a mount, the file is the Machine's own already.

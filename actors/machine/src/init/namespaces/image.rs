@@ -21,11 +21,11 @@ use super::mount_points::MountError;
 use super::mounts::{HOST, attach, attach_at, bind, clone_tree, create_dir, open_path, read_only};
 use super::root::{self, FLY};
 use super::volumes::Volumes;
-use super::{SetUpError, StepContext as _, own_folders};
+use super::{SetUpError, StepContext as _, own_directories};
 use crate::protocol::{ImageMount, Launch, NamespaceStep, RunAs, mount_source};
 
 /// The directories at the top that machine-init fills, in place of those of the image.
-const OWN_FOLDERS: [&str; 5] = ["/dev", "/proc", "/sys", FLY, HOST];
+const OWN_DIRECTORIES: [&str; 5] = ["/dev", "/proc", "/sys", FLY, HOST];
 /// The devices of every container, by the OCI runtime specification.
 const DEVICES: [&str; 6] = ["null", "zero", "full", "random", "urandom", "tty"];
 /// With their minor numbers, from the kernel's `devices.txt`.
@@ -40,8 +40,8 @@ const OVERLAY_OPTIONS: [&str; 4] =
 pub(super) fn mount_overlay(image: &ImageMount) -> Result<PathBuf, SetUpError> {
     let merged = image.scratch.join("merged");
     let mount_overlay = || {
-        let lock = |folder: &Path| {
-            let file = File::open(folder)?;
+        let lock = |directory: &Path| {
+            let file = File::open(directory)?;
             file.lock_shared()?;
             // The lock ends with this process.
             io::Result::Ok(format!("/proc/self/fd/{}", file.into_raw_fd()))
@@ -53,14 +53,14 @@ pub(super) fn mount_overlay(image: &ImageMount) -> Result<PathBuf, SetUpError> {
         if base.is_symlink() {
             lower += &format!(":{}/root", lock(&base)?);
         }
-        let folders = format!("lowerdir={lower},upperdir={scratch}/upper,workdir={scratch}/work");
+        let directories = format!("lowerdir={lower},upperdir={scratch}/upper,workdir={scratch}/work");
         let mut results = OVERLAY_OPTIONS.iter().map(|options| {
             mount(
                 Some(mount_source(&image.scratch).as_str()),
                 &merged,
                 Some("overlay"),
                 MsFlags::MS_NODEV,
-                Some(format!("{folders},{options}").as_str()),
+                Some(format!("{directories},{options}").as_str()),
             )
         });
         let result = results.find(|result| !matches!(result, Err(Errno::EINVAL | Errno::EPERM)));
@@ -91,35 +91,35 @@ pub(super) fn make_root(
     link_mount_table(&root, image).at(NamespaceStep::Files)?;
     let top = fs::metadata(merged).at(NamespaceStep::Root)?;
     volumes.mount(|tree, path| {
-        let target = root.create_folder(path, image.root.into())?;
+        let target = root.create_directory(path, image.root.into())?;
         let found = target.metadata()?;
         if (found.dev(), found.ino()) == (top.dev(), top.ino()) {
             return Err(MountError::Reserved);
         }
         Ok(attach(tree, &target)?)
     })?;
-    write_files(image, |file| Ok(root.create_folder(file.parent().unwrap_or(file), image.user.into())?))?;
+    write_files(image, |file| Ok(root.create_directory(file.parent().unwrap_or(file), image.user.into())?))?;
     let dir = &launch.process.dir;
-    root.create_folder(dir, image.user.into()).map_err(|error| unwritable(dir, &error))?;
+    root.create_directory(dir, image.user.into()).map_err(|error| unwritable(dir, &error))?;
 
     let cgroup = launch.cgroup.as_deref().map(|group| clone_tree(&open_path(group)?));
     let cgroup = cgroup.transpose().at(NamespaceStep::Root)?;
     enter(merged).at(NamespaceStep::Root)?;
     root::mount_proc().at(NamespaceStep::Proc)?;
-    mount_own_folders(launch, image, cgroup).and_then(|()| root::leave_host()).at(NamespaceStep::Root)?;
+    mount_own_directories(launch, image, cgroup).and_then(|()| root::leave_host()).at(NamespaceStep::Root)?;
     Ok(root::mount_api(api).at(NamespaceStep::Files)?)
 }
 
-/// Writes the files of the configuration. `folder_of` opens the directory of each.
+/// Writes the files of the configuration. `directory_of` opens the directory of each.
 pub(super) fn write_files(
     image: &ImageMount,
-    mut folder_of: impl FnMut(&Path) -> Result<File, MountError>,
+    mut directory_of: impl FnMut(&Path) -> Result<File, MountError>,
 ) -> Result<(), SetUpError> {
     for file in &image.files {
         let name = Path::new(file.path.file_name().unwrap_or_default());
-        let folder = folder_of(&file.path).map_err(|error| unwritable(&file.path, &error))?;
+        let directory = directory_of(&file.path).map_err(|error| unwritable(&file.path, &error))?;
         // The descriptor may be a location only.
-        let root = Root::open(Path::new(&format!("/proc/self/fd/{}", folder.as_raw_fd())));
+        let root = Root::open(Path::new(&format!("/proc/self/fd/{}", directory.as_raw_fd())));
         let written = root.and_then(|root| root.write(name, &file.content, image.user.into(), file.mode));
         written.map_err(|error| unwritable(&file.path, &error))?;
     }
@@ -132,11 +132,11 @@ fn unwritable(path: &Path, error: &dyn std::error::Error) -> SetUpError {
 
 fn enter(merged: &Path) -> io::Result<()> {
     chdir(merged)?;
-    for folder in OWN_FOLDERS.map(|folder| Path::new(&folder[1..])) {
-        match fs::symlink_metadata(folder) {
+    for directory in OWN_DIRECTORIES.map(|directory| Path::new(&directory[1..])) {
+        match fs::symlink_metadata(directory) {
             Ok(entry) if entry.is_dir() => {}
-            Ok(_) => fs::remove_file(folder).and_then(|()| create_dir(folder))?,
-            Err(_) => create_dir(folder)?,
+            Ok(_) => fs::remove_file(directory).and_then(|()| create_dir(directory))?,
+            Err(_) => create_dir(directory)?,
         }
     }
     pivot_root(".", &HOST[1..])?;
@@ -145,7 +145,7 @@ fn enter(merged: &Path) -> io::Result<()> {
 
 /// Programs such as `mount` and `df` read `/etc/mtab`, which builders leave to the runtime.
 fn link_mount_table(root: &Root, image: &ImageMount) -> io::Result<()> {
-    let etc = root.create_folder(Path::new("/etc"), image.root.into())?;
+    let etc = root.create_directory(Path::new("/etc"), image.root.into())?;
     let RunAs { uid, gid } = image.root;
     match symlinkat("/proc/mounts", &etc, "mtab") {
         Ok(()) => {
@@ -156,10 +156,10 @@ fn link_mount_table(root: &Root, image: &ImageMount) -> io::Result<()> {
     }
 }
 
-fn mount_own_folders(launch: &Launch, image: &ImageMount, cgroup: Option<OwnedFd>) -> io::Result<()> {
+fn mount_own_directories(launch: &Launch, image: &ImageMount, cgroup: Option<OwnedFd>) -> io::Result<()> {
     // `/dev` needs no `MS_NODEV`: the image's programs can't make a device, which needs a capability on the server.
-    for (folder, flags) in [("/dev", MsFlags::MS_NOSUID), (FLY, MsFlags::MS_NOSUID | MsFlags::MS_NODEV)] {
-        mount(Some("machine"), folder, Some("tmpfs"), flags, Some("mode=0755,size=1m"))?;
+    for (directory, flags) in [("/dev", MsFlags::MS_NOSUID), (FLY, MsFlags::MS_NOSUID | MsFlags::MS_NODEV)] {
+        mount(Some("machine"), directory, Some("tmpfs"), flags, Some("mode=0755,size=1m"))?;
     }
     let is_trusted = launch.users.as_ref().is_some_and(|map| map.is_trusted);
     for name in DEVICES {
@@ -169,7 +169,7 @@ fn mount_own_folders(launch: &Launch, image: &ImageMount, cgroup: Option<OwnedFd
         create_dir(Path::new("/dev/net"))?;
         TRUSTED_DEVICES.into_iter().try_for_each(|(name, minor)| add_trusted_device(name, minor))?;
     }
-    own_folders::mount_in_dev()?;
+    own_directories::mount_in_dev()?;
     for (name, target) in [("fd", ""), ("stdin", "/0"), ("stdout", "/1"), ("stderr", "/2")] {
         symlink(format!("/proc/self/fd{target}"), Path::new("/dev").join(name))?;
     }
@@ -177,8 +177,8 @@ fn mount_own_folders(launch: &Launch, image: &ImageMount, cgroup: Option<OwnedFd
     chown("/dev", Some(image.root.uid), Some(image.root.gid))?;
 
     let host_sys = Path::new(HOST).join("sys");
-    own_folders::make_sys(&host_sys)?;
-    let Some(group) = cgroup else { return own_folders::bind_cgroups(&host_sys) };
+    own_directories::make_sys(&host_sys)?;
+    let Some(group) = cgroup else { return own_directories::bind_cgroups(&host_sys) };
     // Language runtimes read their limits there.
     let at = Path::new("/sys/fs/cgroup");
     attach_at(group, at)?;

@@ -59,7 +59,7 @@ enum Place {
 
 /// A directory on the way to a mount point.
 struct Step {
-    folder: File,
+    directory: File,
     name: OsString,
     place: Place,
     /// Whether a Machine can write to this directory, or to one above it.
@@ -96,25 +96,25 @@ impl MountPoints {
         match self.walk(path)? {
             // machine-init opens `/dev/null` for each process that it starts.
             (step, depth) if depth == 0 || (depth == 1 && step.name == "dev") => Err(MountError::Reserved),
-            (step, _) => Ok(step.folder),
+            (step, _) => Ok(step.directory),
         }
     }
 
     /// Opens the directory of a file, so that the file can be written without changing one of this host.
-    pub(super) fn writable_folder(&mut self, file: &Path) -> Result<File, MountError> {
+    pub(super) fn writable_directory(&mut self, file: &Path) -> Result<File, MountError> {
         let (Some(parent), Some(name)) = (file.parent(), file.file_name()) else {
             return Err(MountError::Reserved);
         };
         let (step, _) = self.walk(parent)?;
         if step.place == Place::Volume {
-            return Ok(step.folder);
+            return Ok(step.directory);
         }
-        let folder =
-            if step.place == Place::Host { self.replace_by_copy(&step.folder)? } else { step.folder };
-        let entry = Path::new(&format!("/proc/self/fd/{}", folder.as_raw_fd())).join(name);
+        let directory =
+            if step.place == Place::Host { self.replace_by_copy(&step.directory)? } else { step.directory };
+        let entry = Path::new(&format!("/proc/self/fd/{}", directory.as_raw_fd())).join(name);
         match umount2(&entry, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW) {
             // No file of this host is mounted there.
-            Ok(()) | Err(nix::Error::EINVAL | nix::Error::ENOENT) => Ok(folder),
+            Ok(()) | Err(nix::Error::EINVAL | nix::Error::ENOENT) => Ok(directory),
             Err(error) => Err(error.into()),
         }
     }
@@ -122,7 +122,7 @@ impl MountPoints {
     /// The last step of a path, and the number of directories above it.
     fn walk(&mut self, path: &Path) -> Result<(Step, usize), MountError> {
         let root = open_path(Path::new("/"))?;
-        let mut current = Step { folder: root, name: "/".into(), place: Place::Own, is_shared: false };
+        let mut current = Step { directory: root, name: "/".into(), place: Place::Own, is_shared: false };
         let mut above = Vec::new();
         let mut left = reversed_names(path);
         let mut links = 0;
@@ -154,7 +154,7 @@ impl MountPoints {
         Ok((current, above.len()))
     }
 
-    fn step(&self, parent: &Step, folder: File, name: OsString, metadata: &Metadata) -> Step {
+    fn step(&self, parent: &Step, directory: File, name: OsString, metadata: &Metadata) -> Step {
         let place = if self.is_own(metadata) {
             Place::Own
         } else if parent.place == Place::Volume || self.volumes.contains(&(metadata.dev(), metadata.ino())) {
@@ -163,49 +163,57 @@ impl MountPoints {
             Place::Host
         };
         let is_writable = place == Place::Volume || permissions(NOBODY, metadata) & WRITE != 0;
-        Step { folder, name, place, is_shared: parent.is_shared || is_writable }
+        Step { directory, name, place, is_shared: parent.is_shared || is_writable }
     }
 
     /// Opens an entry of a directory, or creates it as a directory. A directory of this host is replaced by a copy
     /// for that.
     fn open_or_create(&mut self, step: &mut Step, name: &OsStr) -> io::Result<File> {
         // What is in a directory that is closed to the Machine's user must make no difference.
-        let is_closed = step.place == Place::Host && self.access(&step.folder.metadata()?) & ENTER == 0;
+        let is_closed = step.place == Place::Host && self.access(&step.directory.metadata()?) & ENTER == 0;
         if !is_closed {
-            match open_entry(&step.folder, name) {
+            match open_entry(&step.directory, name) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 result => return result,
             }
         }
         if step.place == Place::Host {
-            (step.folder, step.place) = (self.replace_by_copy(&step.folder)?, Place::Own);
+            (step.directory, step.place) = (self.replace_by_copy(&step.directory)?, Place::Own);
         }
-        mkdirat(&step.folder, name, Mode::from_bits_truncate(0o755))?;
+        mkdirat(&step.directory, name, Mode::from_bits_truncate(0o755))?;
         if let Some(RunAs { uid, gid }) = self.user.filter(|_| step.place == Place::Volume) {
-            fchownat(&step.folder, name, Some(uid.into()), Some(gid.into()), AtFlags::AT_SYMLINK_NOFOLLOW)?;
+            fchownat(
+                &step.directory,
+                name,
+                Some(uid.into()),
+                Some(gid.into()),
+                AtFlags::AT_SYMLINK_NOFOLLOW,
+            )?;
         }
-        open_entry(&step.folder, name)
+        open_entry(&step.directory, name)
     }
 
     /// Whether a directory is in one of the Machine's own file systems.
-    pub(super) fn is_own(&self, folder: &Metadata) -> bool {
-        self.own.contains(&folder.dev())
+    pub(super) fn is_own(&self, directory: &Metadata) -> bool {
+        self.own.contains(&directory.dev())
     }
 
     /// Whether the Machine's user can list and enter a directory, but can't add files to it.
-    pub(super) fn is_read_only(&self, folder: &Metadata) -> bool {
-        self.access(folder) == READ | ENTER
+    pub(super) fn is_read_only(&self, directory: &Metadata) -> bool {
+        self.access(directory) == READ | ENTER
     }
 
-    fn access(&self, folder: &Metadata) -> u32 {
-        self.user.filter(|user| user.uid != 0).map_or(READ | WRITE | ENTER, |user| permissions(user, folder))
+    fn access(&self, directory: &Metadata) -> u32 {
+        self.user
+            .filter(|user| user.uid != 0)
+            .map_or(READ | WRITE | ENTER, |user| permissions(user, directory))
     }
 
-    /// Mounts a directory in memory over `folder`, and opens it. It shows the same entries, and gives the Machine's
+    /// Mounts a directory in memory over `directory`, and opens it. It shows the same entries, and gives the Machine's
     /// user no further permission to read them. It is empty if that user may not enter the original.
-    pub(super) fn replace_by_copy(&mut self, folder: &File) -> io::Result<File> {
+    pub(super) fn replace_by_copy(&mut self, directory: &File) -> io::Result<File> {
         let stage = Path::new(STAGE);
-        let access = self.access(&folder.metadata()?);
+        let access = self.access(&directory.metadata()?);
         let is_closed = access & ENTER == 0;
         let mode = if is_closed { 0o755 } else { 0o750 | (access & (READ | ENTER)) };
         create_dir(stage)?;
@@ -213,7 +221,7 @@ impl MountPoints {
         let options = format!("mode={mode:o},size=16m");
         mount(Some("machine"), stage, Some("tmpfs"), flags, Some(options.as_str()))?;
         if !is_closed {
-            for entry in fs::read_dir(format!("/proc/self/fd/{}", folder.as_raw_fd()))? {
+            for entry in fs::read_dir(format!("/proc/self/fd/{}", directory.as_raw_fd()))? {
                 let entry = entry?;
                 match bind_entry(&entry, &stage.join(entry.file_name())) {
                     // The entry was removed in the meantime.
@@ -223,7 +231,7 @@ impl MountPoints {
             }
         }
         let copy = open_path(stage)?;
-        attach(&copy, folder)?;
+        attach(&copy, directory)?;
         fs::remove_dir(stage)?;
         self.own.push(copy.metadata()?.dev());
         Ok(copy)

@@ -49,8 +49,8 @@ pub(super) fn open_path(path: &Path) -> io::Result<File> {
 }
 
 /// Opens an entry of a directory as a location only. A symbolic link is opened itself.
-pub(super) fn open_entry(folder: impl AsFd, name: &OsStr) -> io::Result<File> {
-    Ok(openat(folder, name, OFlag::O_PATH | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC, Mode::empty())?.into())
+pub(super) fn open_entry(directory: impl AsFd, name: &OsStr) -> io::Result<File> {
+    Ok(openat(directory, name, OFlag::O_PATH | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC, Mode::empty())?.into())
 }
 
 /// Makes a bind mount of a file or directory, with all mounts below it. It is not attached anywhere yet.
@@ -58,11 +58,11 @@ pub(super) fn clone_tree(source: &File) -> io::Result<OwnedFd> {
     open_tree(source.as_raw_fd(), c"", libc::AT_EMPTY_PATH)
 }
 
-fn open_tree(folder: RawFd, path: &CStr, flags: libc::c_int) -> io::Result<OwnedFd> {
+fn open_tree(directory: RawFd, path: &CStr, flags: libc::c_int) -> io::Result<OwnedFd> {
     let flags = libc::OPEN_TREE_CLONE | (libc::O_CLOEXEC | libc::AT_RECURSIVE | flags) as libc::c_uint;
     #[allow(unsafe_code, reason = "the path ends with a zero and outlives the call; the result is ours")]
     unsafe {
-        let fd = Errno::result(libc::syscall(libc::SYS_open_tree, folder, path.as_ptr(), flags))?;
+        let fd = Errno::result(libc::syscall(libc::SYS_open_tree, directory, path.as_ptr(), flags))?;
         Ok(OwnedFd::from_raw_fd(fd as RawFd))
     }
 }

@@ -17,7 +17,7 @@ use super::mount_points::{MountError, MountPoints};
 use super::mounts::{
     HOST, NONE, attach, attach_at, bind_entry, clone_tree, create_dir, open_entry, open_path, read_only,
 };
-use super::own_folders;
+use super::own_directories;
 
 /// The platform's own directory in a Machine.
 pub(super) const FLY: &str = "/.fly";
@@ -49,11 +49,11 @@ pub(super) fn make() -> io::Result<()> {
     for entry in fs::read_dir(HOST)? {
         let entry = entry?;
         let to = Path::new("/").join(entry.file_name());
-        if ![FLY, HOST, "/proc"].map(Path::new).contains(&to.as_path()) && !own_folders::contains(&to) {
+        if ![FLY, HOST, "/proc"].map(Path::new).contains(&to.as_path()) && !own_directories::contains(&to) {
             bind_entry(&entry, &to)?;
         }
     }
-    own_folders::make()?;
+    own_directories::make()?;
     create_dir(Path::new("/proc"))?;
     create_dir(Path::new(FLY))
 }
@@ -69,12 +69,14 @@ impl<'a> WorkingDir<'a> {
     /// Opens the directory on this host. `None` also if it does not exist or may not be entered, or if its path has a symbolic link,
     /// which another user may have made.
     pub(super) fn open(path: &'a Path) -> io::Result<Option<Self>> {
-        if !path.ancestors().any(own_folders::contains) {
+        if !path.ancestors().any(own_directories::contains) {
             return Ok(None);
         }
         let mut names = path.iter().skip(1);
         match names.try_fold(open_path(Path::new("/"))?, open_entry) {
-            Ok(folder) if folder.metadata()?.is_dir() => Ok(Some(Self { tree: clone_tree(&folder)?, path })),
+            Ok(directory) if directory.metadata()?.is_dir() => {
+                Ok(Some(Self { tree: clone_tree(&directory)?, path }))
+            }
             Err(error) if ![NotFound, NotADirectory, PermissionDenied].contains(&error.kind()) => Err(error),
             Ok(_) | Err(_) => Ok(None),
         }

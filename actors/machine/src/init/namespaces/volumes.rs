@@ -23,12 +23,13 @@ pub(super) struct Volumes(Vec<(OwnedFd, PathBuf)>);
 impl Volumes {
     /// Opens the directories, which are in the node's data directory.
     pub(super) fn open(mounts: &[(PathBuf, PathBuf)]) -> Result<Self, VolumeError> {
-        let open = |folder: &Path, path: &Path| match open_path(folder).and_then(|folder| clone_tree(&folder))
+        let open = |directory: &Path, path: &Path| match open_path(directory)
+            .and_then(|directory| clone_tree(&directory))
         {
             Ok(tree) => Ok((tree, path.to_owned())),
             Err(error) => Err(VolumeError { path: path.to_owned(), cause: error.into() }),
         };
-        mounts.iter().map(|(folder, path)| open(folder, path)).collect::<Result<_, _>>().map(Self)
+        mounts.iter().map(|(directory, path)| open(directory, path)).collect::<Result<_, _>>().map(Self)
     }
 
     /// Mounts the volumes, each before those that are inside it.

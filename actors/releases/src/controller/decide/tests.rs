@@ -7,7 +7,7 @@ use crate::controller::action::Repair;
 use crate::testing::{APP, App, IAD, add_event, deploy};
 
 fn actions(app: &App, has_caught_up: bool) -> Vec<Action> {
-    let local_status = &LocalStatus { trusts_registry: true, ..LocalStatus::default() };
+    let local_status = &LocalStatus { trusts_cluster_store: true, ..LocalStatus::default() };
     let situation = ControllerInput {
         node: IAD,
         facts: &app.facts,

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use skein_model::OrgId;
+use skein_model::cluster_view::{Changes, fold};
 use skein_model::facts::Command;
-use skein_model::snapshot::{Changes, fold};
 use skein_testing as testing;
 use skein_testing::ORG;
 use ulid::Ulid;
@@ -24,7 +24,7 @@ const APPS: [(u128, &str, OrgId, &str); 5] = [
     (5, "third", THIRD, "default"),
 ];
 
-fn snapshot(settings: impl IntoIterator<Item = Command>) -> Snapshot {
+fn cluster_view(settings: impl IntoIterator<Item = Command>) -> ClusterView {
     let org = |id, slug: &str| Command::CreateOrg { id, slug: slug.parse().unwrap(), name: String::new() };
     let apps = APPS.map(|(id, name, org, network)| Command::CreateApp {
         id: AppId(Ulid(id)),
@@ -39,8 +39,9 @@ fn snapshot(settings: impl IntoIterator<Item = Command>) -> Snapshot {
         ..testing::record(u64::try_from(id).unwrap())
     });
     let node = testing::facts(testing::node(1, "iad"), 1, machines);
-    let changes = Changes { registry: Some((1, Arc::new(state))), nodes: vec![node], ..Changes::default() };
-    fold(&Snapshot::default(), changes)
+    let changes =
+        Changes { cluster_store: Some((1, Arc::new(state))), nodes: vec![node], ..Changes::default() };
+    fold(&ClusterView::default(), changes)
 }
 
 fn allow(target: OrgId, source: OrgId) -> Command {
@@ -48,10 +49,10 @@ fn allow(target: OrgId, source: OrgId) -> Command {
 }
 
 /// Resolves an instruction of the app `from`.
-fn resolve_from(snapshot: &Snapshot, from: &str, replay: Replay) -> Result<Target, ReplayRefusal> {
-    let source = snapshot.app_by_name(from).unwrap();
+fn resolve_from(cluster_view: &ClusterView, from: &str, replay: Replay) -> Result<Target, ReplayRefusal> {
+    let source = cluster_view.app_by_name(from).unwrap();
     let (machine, _) = *source.machines.keys().next().unwrap();
-    resolve(&replay, source, machine, snapshot)
+    resolve(&replay, source, machine, cluster_view)
 }
 
 fn to(app: &str) -> Replay {
@@ -59,10 +60,10 @@ fn to(app: &str) -> Replay {
 }
 
 /// The error code of a replay from app to app, or `None` if it is permitted.
-fn code(snapshot: &Snapshot, from: &str, target: &str) -> Option<&'static str> {
-    match resolve_from(snapshot, from, to(target)) {
+fn code(cluster_view: &ClusterView, from: &str, target: &str) -> Option<&'static str> {
+    match resolve_from(cluster_view, from, to(target)) {
         Ok(found) => {
-            assert_eq!(Some(found.app), snapshot.app_by_name(target).map(|app| app.app.id));
+            assert_eq!(Some(found.app), cluster_view.app_by_name(target).map(|app| app.app.id));
             None
         }
         Err(refusal) => Some(refusal.code().as_str()),
@@ -72,12 +73,12 @@ fn code(snapshot: &Snapshot, from: &str, target: &str) -> Option<&'static str> {
 /// "By default, cross-app routing works within the same organization and network."
 #[test]
 fn apps_can_replay_only_within_their_network_by_default() {
-    let snapshot = snapshot([]);
-    assert_eq!(code(&snapshot, "one", "one"), None);
-    assert_eq!(code(&snapshot, "one", "two"), None);
-    assert_eq!(code(&snapshot, "one", "apart"), Some("PA05"));
-    assert_eq!(code(&snapshot, "one", "other"), Some("PA05"));
-    assert_eq!(code(&snapshot, "one", "missing"), Some("PA04"));
+    let cluster_view = cluster_view([]);
+    assert_eq!(code(&cluster_view, "one", "one"), None);
+    assert_eq!(code(&cluster_view, "one", "two"), None);
+    assert_eq!(code(&cluster_view, "one", "apart"), Some("PA05"));
+    assert_eq!(code(&cluster_view, "one", "other"), Some("PA05"));
+    assert_eq!(code(&cluster_view, "one", "missing"), Some("PA04"));
 }
 
 /// "Cross-network replay restrictions only apply to same-org replays. Cross-organization replays (via the
@@ -85,13 +86,13 @@ fn apps_can_replay_only_within_their_network_by_default() {
 #[test]
 fn each_setting_permits_only_its_own_replays() {
     let cross = |org| Command::SetCrossNetworkReplays { org, enabled: true };
-    let open = snapshot([cross(ORG), cross(OTHER)]);
+    let open = cluster_view([cross(ORG), cross(OTHER)]);
     assert_eq!(code(&open, "one", "apart"), None);
     assert_eq!(code(&open, "apart", "two"), None);
     assert_eq!(code(&open, "one", "other"), Some("PA05"));
     assert_eq!(code(&open, "other", "one"), Some("PA05"));
 
-    let listed = snapshot([allow(OTHER, ORG)]);
+    let listed = cluster_view([allow(OTHER, ORG)]);
     assert_eq!(code(&listed, "one", "other"), None);
     assert_eq!(code(&listed, "apart", "other"), None, "the network does not matter");
     assert_eq!(code(&listed, "other", "one"), Some("PA05"), "the opposite direction is not permitted");
@@ -103,12 +104,12 @@ fn each_setting_permits_only_its_own_replays() {
 /// addressed do not matter.
 #[test]
 fn source_in_a_chain_is_the_app_that_sent_the_instruction() {
-    let snapshot = snapshot([allow(OTHER, ORG), allow(THIRD, OTHER)]);
-    assert_eq!(code(&snapshot, "one", "other"), None);
-    assert_eq!(code(&snapshot, "other", "third"), None);
-    assert_eq!(code(&snapshot, "one", "third"), Some("PA05"));
+    let cluster_view = cluster_view([allow(OTHER, ORG), allow(THIRD, OTHER)]);
+    assert_eq!(code(&cluster_view, "one", "other"), None);
+    assert_eq!(code(&cluster_view, "other", "third"), None);
+    assert_eq!(code(&cluster_view, "one", "third"), Some("PA05"));
     assert_eq!(
-        code(&snapshot, "other", "one"),
+        code(&cluster_view, "other", "one"),
         Some("PA05"),
         "the opposite direction needs its own permission"
     );
@@ -117,7 +118,7 @@ fn source_in_a_chain_is_the_app_that_sent_the_instruction() {
 /// The error does not reveal whether a Machine of another organization exists.
 #[test]
 fn permission_is_checked_before_the_machine() {
-    let snapshot = snapshot([]);
+    let cluster_view = cluster_view([]);
     for (name, expected) in [
         ("other", ReplayRefusal::Organization("other".to_owned())),
         ("missing", ReplayRefusal::NoApp("missing".to_owned())),
@@ -125,7 +126,7 @@ fn permission_is_checked_before_the_machine() {
         for instance in ["00000000000004", "00000000000009"] {
             let instance = Some(instance.to_owned());
             assert_eq!(
-                resolve_from(&snapshot, "one", Replay { instance, ..to(name) }),
+                resolve_from(&cluster_view, "one", Replay { instance, ..to(name) }),
                 Err(expected.clone())
             );
         }
@@ -135,10 +136,10 @@ fn permission_is_checked_before_the_machine() {
 /// "don't specify both app and instance if instance isn't in that app"
 #[test]
 fn instance_must_belong_to_the_target_app() {
-    let snapshot = snapshot([allow(OTHER, ORG)]);
+    let cluster_view = cluster_view([allow(OTHER, ORG)]);
     let named = |id: &str, app: Option<&str>| {
         let app = app.map(str::to_owned);
-        resolve_from(&snapshot, "one", Replay { instance: Some(id.to_owned()), app, ..Replay::default() })
+        resolve_from(&cluster_view, "one", Replay { instance: Some(id.to_owned()), app, ..Replay::default() })
     };
     assert_eq!(named("00000000000001", None).unwrap().app, AppId(Ulid(1)));
     assert_eq!(named("00000000000004", Some("other")).unwrap().app, AppId(Ulid(4)));

@@ -1,0 +1,346 @@
+//! Raft membership: the leader derives the voters and learners from the facts.
+//!
+//! Every admitted node starts as a learner. A cluster of one or two nodes has one voter, because
+//! with two voters the loss of either would stop all writes. From three nodes on, the first nodes
+//! that have caught up become voters. A removed node loses its leadership and its membership. A
+//! voter that is unreachable or far behind for long is replaced by a learner while a quorum of the
+//! voters is neither.
+
+use std::collections::BTreeSet;
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use openraft::{ChangeMembers, EmptyNode};
+use skein_model::NodeNumber;
+use skein_model::facts::Facts;
+use tokio::sync::{Mutex, watch};
+use tokio_util::sync::CancellationToken;
+
+use super::absence::Absences;
+use super::candidacy::{CHECK_INTERVAL, ElectionGuard};
+use super::comparison::Comparison;
+use super::link::RaftTransport;
+use super::state_machine::Published;
+use super::types::{Id, Metrics, Raft};
+use super::view::RaftView;
+use skein_clock as clock;
+
+/// The number of log entries that a node may lack without being far behind.
+const MAX_LAG: u64 = 100;
+/// The timeout of a membership change. Without a quorum a change would never end.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The pause before a failed change is retried, and the longest interval between two checks.
+const PAUSE: Duration = Duration::from_millis(250);
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum MembershipChange {
+    AddLearners(BTreeSet<Id>),
+    RemoveLearners(BTreeSet<Id>),
+    Voters(BTreeSet<Id>),
+    /// This node starts an election because the leader was removed from the cluster.
+    StartElection,
+}
+
+/// The inputs of [`next`] besides Raft's own state.
+struct MembershipInputs<'a> {
+    /// The facts, which list the nodes.
+    state: &'a Facts,
+    /// The number of voters once the cluster has that many nodes.
+    target_voters: usize,
+    /// Whether a node can be reached now.
+    reachable: &'a dyn Fn(Id) -> bool,
+    /// Voters that have been unreachable or far behind for long enough to be replaced.
+    lost: BTreeSet<Id>,
+    /// Whether this node is about to be removed, so that other nodes must vote and lead.
+    leaving: bool,
+}
+
+impl MembershipInputs<'_> {
+    /// Whether a node is reachable and has nearly the whole log.
+    fn is_current(&self, view: &RaftView, id: Id) -> bool {
+        let matched = view.matched.get(&id).is_some_and(|matched| matched + MAX_LAG >= view.last_index);
+        id == view.me || ((self.reachable)(id) && matched)
+    }
+}
+
+/// Returns the next step for this node, if any. Steps are taken one at a time, because each changes
+/// the inputs of the next.
+fn next(view: &RaftView, inputs: &MembershipInputs<'_>) -> Option<MembershipChange> {
+    let nodes: BTreeSet<Id> = inputs.state.nodes().map(|node| node.number.0).collect();
+    if nodes.is_empty() {
+        return None;
+    }
+    let staying: BTreeSet<Id> = view.voters.intersection(&nodes).copied().collect();
+    if !view.leads {
+        let removed = view.leader.is_some_and(|leader| !nodes.contains(&leader));
+        return (removed && staying.first() == Some(&view.me)).then_some(MembershipChange::StartElection);
+    }
+    // A leader that is not a voter any more keeps leading until the other nodes know of the change.
+    if !nodes.contains(&view.me) || !view.voters.contains(&view.me) {
+        return None;
+    }
+    if view.changing() {
+        // A leader died during a change. Its successor completes the change to the last set of
+        // voters.
+        let new_voters = view.quorums.last().into_iter().flatten().copied();
+        let new_voters: BTreeSet<Id> = new_voters.filter(|id| nodes.contains(id)).collect();
+        return Some(MembershipChange::Voters(if new_voters.is_empty() {
+            BTreeSet::from([view.me])
+        } else {
+            new_voters
+        }));
+    }
+    // Each change is an entry that all nodes write to their disks, so nodes that join together are added together.
+    let mut new_nodes = nodes.clone();
+    new_nodes.retain(|id| !view.voters.contains(id) && !view.learners.contains(id));
+    if !new_nodes.is_empty() {
+        return Some(MembershipChange::AddLearners(new_nodes));
+    }
+    let voters = voters(view, inputs, &nodes);
+    if voters != view.voters {
+        return Some(MembershipChange::Voters(voters));
+    }
+    let removed_learners: BTreeSet<Id> = view.learners.difference(&nodes).copied().collect();
+    (!removed_learners.is_empty()).then_some(MembershipChange::RemoveLearners(removed_learners))
+}
+
+/// Returns the set of voters that the cluster should have.
+fn voters(view: &RaftView, inputs: &MembershipInputs<'_>, nodes: &BTreeSet<Id>) -> BTreeSet<Id> {
+    // Without a quorum of the current voters, a change could not be committed.
+    let reached = view.voters.iter().filter(|id| inputs.is_current(view, **id)).count();
+    let quorum = reached * 2 > view.voters.len();
+    if inputs.leaving {
+        return if quorum { successors(view, inputs, nodes) } else { view.voters.clone() };
+    }
+    if nodes.len() < 3 {
+        return BTreeSet::from([view.me]);
+    }
+    let staying: BTreeSet<Id> = view.voters.intersection(nodes).copied().collect();
+    let mut candidates = nodes.difference(&staying).copied().filter(|id| inputs.is_current(view, *id));
+    let mut voters = staying.clone();
+    let missing_voters = inputs.target_voters.saturating_sub(voters.len());
+    voters.extend(candidates.by_ref().take(missing_voters));
+    if voters.len() == 2 && view.voters.len() == 1 {
+        // Two voters are worse than one: the loss of either would stop all writes.
+        return staying;
+    }
+    for lost in staying.intersection(&inputs.lost).filter(|_| quorum) {
+        if voters.len() > inputs.target_voters {
+            voters.remove(lost);
+        } else if let Some(successor) = candidates.next() {
+            voters.remove(lost);
+            voters.insert(successor);
+        }
+    }
+    voters
+}
+
+/// Returns the voters that replace this node. Current voters are preferred.
+fn successors(view: &RaftView, inputs: &MembershipInputs<'_>, nodes: &BTreeSet<Id>) -> BTreeSet<Id> {
+    let others = nodes.iter().copied().filter(|id| *id != view.me && inputs.is_current(view, *id));
+    let mut others: Vec<Id> = others.collect();
+    others.sort_by_key(|id| !view.voters.contains(id));
+    others.truncate(if nodes.len() <= 3 { 1 } else { inputs.target_voters });
+    if others.is_empty() { view.voters.clone() } else { others.into_iter().collect() }
+}
+
+/// The task that reconciles Raft's membership with the facts. It also controls elections and runs the [`Comparison`].
+#[derive(Clone)]
+pub(super) struct MembershipTask {
+    pub(super) raft: Raft,
+    pub(super) facts: watch::Receiver<Published>,
+    pub(super) transport: Arc<dyn RaftTransport>,
+    /// The number of voters once the cluster has that many nodes.
+    pub(super) target_voters: usize,
+    /// How long a voter may be unreachable or far behind before it is replaced.
+    pub(super) replace_after: Duration,
+    /// Whether this node is about to be removed from the cluster.
+    pub(super) leaving: watch::Receiver<bool>,
+    /// The number of append requests accepted from leaders.
+    pub(super) leader_messages: Arc<AtomicU64>,
+    pub(super) candidacy: ElectionGuard,
+    pub(super) comparison: Comparison,
+    pub(super) stop: CancellationToken,
+    /// Held while the task runs.
+    pub(super) running: Arc<Mutex<()>>,
+}
+
+impl MembershipTask {
+    /// Runs until cancelled. Returns an error once the cluster store has stopped.
+    pub(super) async fn run(self, cancel: CancellationToken) -> Result<(), String> {
+        let running = Arc::clone(&self.running);
+        let _running = running.lock().await;
+        let stop = self.stop.clone();
+        let comparison = self.comparison.clone();
+        let leader_messages = Arc::clone(&self.leader_messages);
+        let candidacy = self.candidacy.clone();
+        tokio::select! {
+            () = stop.cancelled() => Ok(()),
+            () = cancel.cancelled() => Ok(()),
+            never = control_elections(&comparison, leader_messages, candidacy) => match never {},
+            never = comparison.run() => match never {},
+            reason = self.follow() => Err(reason),
+        }
+    }
+
+    /// Updates how long voters have been absent, and returns the next step.
+    fn next_step(
+        &self,
+        view: &RaftView,
+        state: &Facts,
+        leaving: bool,
+        absences: &mut Absences,
+    ) -> Option<MembershipChange> {
+        let reachable = |id| self.transport.reachable(NodeNumber(id));
+        let mut inputs = MembershipInputs {
+            state,
+            target_voters: self.target_voters,
+            reachable: &reachable,
+            lost: BTreeSet::new(),
+            leaving,
+        };
+        // Only the leader knows how much of the log each node has.
+        let voters = view.voters.iter().copied().filter(|_| view.leads);
+        absences.record(clock::now(), &voters.filter(|id| !inputs.is_current(view, *id)).collect());
+        inputs.lost = absences.longer_than(self.replace_after);
+        next(view, &inputs)
+    }
+
+    /// Applies changes of the facts and metrics to the membership. Returns the reason why it cannot
+    /// continue.
+    async fn follow(mut self) -> String {
+        const GONE: &str = "the cluster store is gone";
+        let mut metrics = self.raft.metrics();
+        let mut absences = Absences::default();
+        loop {
+            let state = Arc::clone(&self.facts.borrow_and_update().1);
+            metrics.mark_unchanged();
+            let view = RaftView::of(&metrics);
+            if let Some(reason) = view.stopped {
+                return format!("the cluster store has stopped: {reason}");
+            }
+            let quiet_learners =
+                if view.leads && state.is_large_cluster() { view.learners.clone() } else { BTreeSet::new() };
+            self.comparison.links.quiet_learners.send_replace(quiet_learners);
+            let leaving = *self.leaving.borrow_and_update();
+            let step = self.next_step(&view, &state, leaving, &mut absences);
+            if let Some(step) = &step
+                && apply_step(&self.raft, &view, step).await
+            {
+                continue;
+            }
+            // Reachability changes without a notification, so the leader also runs this at a fixed interval.
+            let pause = tokio::time::sleep(PAUSE);
+            let idle = step.is_none();
+            tokio::select! {
+                () = pause, if view.leads || !idle => {}
+                changed = self.facts.changed(), if idle => if changed.is_err() { return GONE.to_owned() },
+                changed = metrics.changed(), if idle => if changed.is_err() { return GONE.to_owned() },
+                changed = self.leaving.changed(), if idle => if changed.is_err() { return GONE.to_owned() },
+            }
+        }
+    }
+}
+
+/// Allows openraft's timer to start an election only while [`ElectionGuard`] and the node's freshness permit it.
+async fn control_elections(
+    comparison: &Comparison,
+    leader_messages: Arc<AtomicU64>,
+    mut candidacy: ElectionGuard,
+) -> Infallible {
+    let Comparison { raft, links, log, .. } = comparison;
+    // An earlier run of this task may have ended while the timer was off.
+    raft.runtime_config().tick(true);
+    let mut freshness = comparison.freshness.subscribe();
+    let mut checks = tokio::time::interval(CHECK_INTERVAL);
+    let mut leader_is_silent = false;
+    let mut was_allowed = false;
+    checks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    loop {
+        let is_due = tokio::select! {
+            _ = checks.tick() => true,
+            // The sender lives as long as `comparison`.
+            _ = freshness.changed() => false,
+        };
+        let view = RaftView::of(&raft.metrics());
+        if view.learners.contains(&view.me) && !view.leads {
+            (leader_is_silent, was_allowed) = (false, false);
+            rest_while_learner(raft).await;
+            continue;
+        }
+        if is_due {
+            let reached = view.count_reached(&*links.transport);
+            leader_is_silent = candidacy.check(leader_messages.load(Ordering::Relaxed), reached);
+        }
+        let is_allowed = leader_is_silent && freshness.borrow().may_campaign(&log.mark.end());
+        raft.runtime_config().elect(is_allowed);
+        // The only voter has no reason to wait for the timer.
+        if is_allowed
+            && !was_allowed
+            && view.is_only_voter()
+            && let Err(error) = raft.trigger().elect().await
+        {
+            tracing::debug!(%error, "no election is started, because Raft has stopped");
+        }
+        was_allowed = is_allowed && !view.voters.is_empty();
+    }
+}
+
+/// Turns openraft's timer off until this node is no longer a learner.
+async fn rest_while_learner(raft: &Raft) {
+    raft.runtime_config().elect(false);
+    raft.runtime_config().tick(false);
+    let mut metrics = raft.metrics();
+    let is_learner = |now: &Metrics| now.membership_config.membership().learner_ids().any(|id| id == now.id);
+    if metrics.wait_for(|now| !is_learner(now)).await.is_err() {
+        // Raft has stopped, which ends the membership task.
+        std::future::pending::<()>().await;
+    }
+    raft.runtime_config().tick(true);
+}
+
+/// Takes a step. Returns whether it is done and visible in the metrics, so that the next step can
+/// follow at once.
+async fn apply_step(raft: &Raft, view: &RaftView, step: &MembershipChange) -> bool {
+    tracing::debug!(?step, "the cluster store's members change");
+    let change = async {
+        let changed = match step {
+            MembershipChange::AddLearners(ids) => {
+                let nodes = ids.iter().map(|id| (*id, EmptyNode::new())).collect();
+                raft.change_membership(ChangeMembers::AddNodes(nodes), true).await
+            }
+            MembershipChange::RemoveLearners(ids) => {
+                raft.change_membership(ChangeMembers::RemoveNodes(ids.clone()), true).await
+            }
+            // A leader that stays a member without being a voter would lead forever.
+            MembershipChange::Voters(ids) => {
+                raft.change_membership(ids.clone(), ids.contains(&view.me)).await
+            }
+            MembershipChange::StartElection => {
+                raft.trigger().elect().await.map_err(|error| error.to_string())?;
+                return Ok(false);
+            }
+        };
+        let entry = Some(changed.map_err(|error| error.to_string())?.log_id);
+        let mut metrics = raft.metrics();
+        let applied = metrics.wait_for(|metrics| *metrics.membership_config.log_id() >= entry);
+        Ok(applied.await.is_ok())
+    };
+    match tokio::time::timeout(CHANGE_TIMEOUT, change).await {
+        Ok(Ok(done)) => done,
+        Ok(Err(error)) => {
+            let error: String = error;
+            tracing::info!(?step, error, "a change of the cluster store's members is postponed");
+            false
+        }
+        Err(_) => {
+            tracing::warn!(?step, "a change of the cluster store's members takes too long");
+            false
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;
