@@ -16,7 +16,7 @@ fmt:
     cargo fmt --all
 
 # The checks of the source, each warning an error.
-lint: fmt-check clippy doc fuzz-check
+lint: fmt-check clippy doc
 
 # Everything is formatted.
 fmt-check:
@@ -42,21 +42,30 @@ workflows-check:
 test *args:
     .ci/count-tests cargo test --workspace --locked --no-fail-fast "$@"
 
-# Those tests, then long simulations, and the tests with other people's programs and load.
-test-all:
-    .ci/count-tests just suites
+# The tests of CI: those, long simulations, other people's programs, and a part of the servers.
+test-ci:
+    .ci/count-tests just ci-suites
 
 [private]
-suites:
+ci-suites:
     #!/usr/bin/env bash
     status=0
     suite() { cargo test --workspace --locked --no-fail-fast "$@" || status=$?; }
     suite
-    suite --test planted --test sim --test acceptance --test soak
+    suite --test sim --test acceptance
     suite --test servers -- first_year:: anycast:: full_disk:: geo_dns:: laptop:: ports:: removal:: upgrades:: wildcard::
     exit "$status"
 
-# The tests that start nodes as on servers, each with its own directory or network. `test-all` has only a part of those with SSH.
+# The slow checks that CI leaves out: the fuzz targets compile, all planted bugs are found, and the soak tests pass.
+test-full:
+    #!/usr/bin/env bash
+    failed=()
+    for task in fuzz-check sim-planted chaos-planted "test --test planted --test soak"; do
+        just $task || failed+=("just $task")
+    done
+    [ "${#failed[@]}" -eq 0 ] || { printf 'failed: %s\n' "${failed[@]}" >&2; exit 1; }
+
+# The tests that start nodes as on servers, each with its own directory or network. `test-ci` has only a part of those with SSH.
 test-servers:
     .ci/count-tests cargo test --workspace --locked --no-fail-fast --test e2e --test acceptance --test servers -- {{ servers }}
 
@@ -79,7 +88,7 @@ screenshots:
         dashboard::newcomer_cuts_a_link_and_sees_the_next_request_take_another_way \
         instrumented_apps::one_trace_runs_through_a_replay_and_a_flycast_call_into_both_apps
 
-# The load tests (tests/soak), `scale` times as long as in CI, with their figures.
+# The load tests (tests/soak), `scale` times as long as in `test-full`, with their figures.
 soak scale="20" *args:
     #!/usr/bin/env bash
     set -euo pipefail
@@ -234,6 +243,6 @@ deny:
 advisories:
     cargo deny --locked check advisories
 
-# Installs what is missing, as root on Debian, and runs all checks and tests.
+# Installs what is missing, as root on Debian, and runs the lints and `test-ci`.
 ci:
     .ci/run

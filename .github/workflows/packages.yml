@@ -8,8 +8,12 @@ permissions:
   contents: read
 
 jobs:
+  checks:
+    uses: ./.github/workflows/full.yml
+
   # Each processor records its own profile of the load.
   package:
+    needs: checks
     strategy:
       matrix:
         runner: [ubuntu-24.04, ubuntu-24.04-arm]

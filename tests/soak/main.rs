@@ -1,4 +1,4 @@
-//! Load tests of the proxy. They are short in CI; `SKEIN_SCALE` makes them longer (`just soak`). Their
+//! Load tests of the proxy. They are short in `just test-full`; `SKEIN_SCALE` makes them longer (`just soak`). Their
 //! measurements are printed to stderr.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking, its helpers too")]

@@ -64,7 +64,7 @@ pub(crate) fn env(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.is_empty())
 }
 
-/// The factor by which long tests run longer than in CI (`SKEIN_SCALE`, which `just soak` sets). The default is 1.
+/// The factor by which long tests run longer than usual (`SKEIN_SCALE`, which `just soak` sets). The default is 1.
 pub(crate) fn scale() -> f64 {
     let Some(text) = env("SKEIN_SCALE") else { return 1.0 };
     let scale = text.parse().ok().filter(|scale: &f64| scale.is_finite() && *scale > 0.0);
