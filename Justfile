@@ -141,12 +141,12 @@ sim-figures:
     cargo run --release --locked --quiet -p skein-sim -- figures --out docs/performance
 
 # The binary of the packages, as target/skein: static, and optimized with a profile of its load. The first time takes three builds.
-release:
+dist:
     #!/usr/bin/env bash
     set -euo pipefail
     pgo="{{ justfile_directory() }}/target/pgo"
     host=$(rustc -vV | sed -n 's/^host: //p')
-    build() { RUSTFLAGS={{ quote(static) }}" $1" cargo build --release --locked --bin skein --target "$host" --target-dir "$pgo"; }
+    build() { RUSTFLAGS={{ quote(static) }}" $1" cargo build --profile dist --locked --bin skein --target "$host" --target-dir "$pgo"; }
     if [ ! -s "$pgo/skein.profdata" ]; then
         # The tool must be of the compiler's version of LLVM.
         if ! merge=$(command -v "llvm-profdata-$(rustc -vV | sed -n 's/^LLVM version: \([0-9]*\).*/\1/p')"); then
@@ -159,14 +159,14 @@ release:
         # Code that these rows don't run is optimized for size.
         rows=(hop tracing two-hops replay cached tls-bulk tls-requests tcp-bulk datagrams dns)
         if command -v h2load >/dev/null; then rows+=(browser); else echo "without h2load, HTTP/2 is not optimized" >&2; fi
-        target/release/skein-bench "${rows[@]}" --peers none --rounds 1 --seconds 3 --skein "$pgo/$host/release/skein"
+        target/release/skein-bench "${rows[@]}" --peers none --rounds 1 --seconds 3 --skein "$pgo/$host/dist/skein"
         "$merge" merge -o "$pgo/skein.profdata" "$pgo"/data/*.profraw
     fi
     build "-Cprofile-use=$pgo/skein.profdata"
-    ln -f "$pgo/$host/release/skein" target/skein
+    ln -f "$pgo/$host/dist/skein" target/skein
 
 # That binary, an archive and a Debian package in target/packages: for x86-64, and for arm64 if rustup has the target.
-package: release
+package: dist
     #!/usr/bin/env bash
     set -euo pipefail
     out=target/packages host=$(uname -m)
@@ -180,8 +180,8 @@ package: release
             continue
         fi
         export "CARGO_TARGET_${cpu^^}_UNKNOWN_LINUX_GNU_LINKER=$cpu-linux-gnu-gcc"
-        RUSTFLAGS={{ quote(static) }} cargo build --release --locked --bin skein --target "$target" --target-dir target/pgo
-        install "target/pgo/$target/release/skein" "$out/skein-linux-$cpu"
+        RUSTFLAGS={{ quote(static) }} cargo build --profile dist --locked --bin skein --target "$target" --target-dir target/pgo
+        install "target/pgo/$target/dist/skein" "$out/skein-linux-$cpu"
         packaging/pack "$out/skein-linux-$cpu" "$out" target/skein
     done
     ls "$out"
@@ -202,9 +202,10 @@ bench-micro *args:
     base="{{ justfile_directory() }}/target/base"
     [ -d "$base" ] || git worktree add --detach --quiet "$base" HEAD^
     git -C "$base" checkout --detach --quiet "$(git rev-parse HEAD^)"
-    cargo build --release --locked -p skein-bench-core
-    cargo build --release --locked -p skein-bench-core --manifest-path "$base/Cargo.toml" --target-dir "$base/target"
-    target/release/skein-bench-core compare --base "$base/target/release/skein-bench-core" "$@"
+    # With several codegen units, unrelated changes would change what is inlined.
+    cargo build --profile dist --locked -p skein-bench-core
+    cargo build --profile dist --locked -p skein-bench-core --manifest-path "$base/Cargo.toml" --target-dir "$base/target"
+    target/dist/skein-bench-core compare --base "$base/target/dist/skein-bench-core" "$@"
 
 # Where the time of a row's requests goes, as docs/performance/<row>.svg (perf, and inferno from crates.io).
 bench-flame row="hop":

@@ -18,7 +18,7 @@ pub(crate) struct Args {
     /// The binary to measure
     #[arg(long, default_value = "target/release/skein")]
     pub(crate) skein: PathBuf,
-    /// Measures this build of `just release` too
+    /// Measures this build of `just dist` too
     #[arg(long, value_name = "BINARY")]
     pub(crate) packaged: Option<PathBuf>,
     /// Measures this build of the binary too, as a peer
