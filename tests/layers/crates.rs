@@ -8,13 +8,29 @@ use std::process::Command;
 
 use serde_json::Value;
 
+/// The directories of the top level in layers, the lowest first. A crate may depend only on crates of its own directory
+/// and of lower layers. The root package has its source in `src`.
+pub(crate) const DIRECTORIES: &[&[&str]] = &[
+    &["libs", "dashboard"],
+    &["cluster"],
+    &["api"],
+    &["actors"],
+    &["testbed"],
+    &["chaos"],
+    &["src", "bench"],
+];
+
+/// The crates of higher directories that tests may use: the fixtures, and the testbed's collector.
+const FOR_TESTS: &[&str] = &["skein-testing", "skein-testbed"];
+
 /// The crates of the workspace in layers, the lowest first. A crate may depend only on crates of lower layers. The kinds
 /// of actors are one layer, because they communicate through messages and cluster views.
 const LAYERS: &[&[&str]] = &[
+    &["skein-clock", "skein-locks", "skein-progress", "skein-random", "skein-tun"],
     &["fly-toml", "skein-dashboard", "skein-otlp", "skein-splice", "socket-keeper"],
-    &["skein-http", "skein-model"],
+    &["skein-descriptors", "skein-entropy", "skein-http", "skein-model"],
     &["skein-events", "skein-testing"],
-    &["folder-tree", "skein-routing", "skein-supervise"],
+    &["folder-tree", "skein-netlink", "skein-routing", "skein-supervise"],
     &["skein-api-types", "skein-app-config", "skein-cluster"],
     &["skein-api-client", "skein-hello", "skein-storage"],
     &["skein-releases", "skein-testbed"],
@@ -60,7 +76,10 @@ const MAY_USE: &[(&str, &[&[&str]], &str)] = &[
     ),
     (
         "skein-releases",
-        &[&["skein-api-types", "skein-cluster", "skein-events", "skein-model", "skein-supervise"]],
+        &[
+            &["skein-api-types", "skein-events", "skein-model"],
+            &["skein-clock", "skein-entropy", "skein-progress"],
+        ],
         "nodes, the simulator and the command line run the same steps",
     ),
     ("skein-hello", &[], "it is an app like any other"),
@@ -68,7 +87,7 @@ const MAY_USE: &[(&str, &[&[&str]], &str)] = &[
         "skein-sim",
         &[
             &["skein-cluster", "skein-model", "skein-routing", "skein-storage"],
-            &["skein-api-types", "skein-releases"],
+            &["skein-api-types", "skein-clock", "skein-entropy", "skein-releases"],
         ],
         "it simulates decisions, not input and output",
     ),
@@ -77,7 +96,8 @@ const MAY_USE: &[(&str, &[&[&str]], &str)] = &[
 ];
 
 /// The crates whose decisions must run in a property test and in the simulator.
-const PURE: &[&str] = &["skein-api-types", "skein-app-config", "skein-model", "skein-routing"];
+const PURE: &[&str] =
+    &["skein-api-types", "skein-app-config", "skein-model", "skein-random", "skein-routing"];
 
 /// Libraries that only some crates of the workspace may depend on directly.
 const WRAPPED: &[(&str, &[&str], &str)] = &[
@@ -120,7 +140,7 @@ const WRAPPED: &[(&str, &[&str], &str)] = &[
     ("saphyr-parser", &["fly-toml"], "only the reader of fly.yaml uses the events of a YAML parser"),
     (
         "smoltcp",
-        &["skein-cluster", "skein-wireguard"],
+        &["skein-tun", "skein-wireguard"],
         "only one crate terminates connections; the tests of offloads compare with its packets",
     ),
     ("toml_parser", &["fly-toml"], "only the reader of fly.toml uses the tokens of a TOML parser"),
@@ -132,6 +152,7 @@ const IMPURE: &[(&str, &str)] = &[
     ("mio", "sockets"),
     ("socket2", "sockets"),
     ("chrono", "ambient time"),
+    ("skein-entropy", "ambient randomness"),
     ("tracing", "ambient context"),
     ("ractor", "actors"),
 ];
@@ -224,6 +245,13 @@ impl Graph {
         self.members.iter().map(|id| (self.name(id), manifest(id).parent().unwrap().to_owned())).collect()
     }
 
+    /// Returns the directory of the top level that has this crate of the workspace.
+    fn top_directory(&self, name: &str) -> String {
+        let directory = &self.directories()[name];
+        let first = directory.strip_prefix(env!("CARGO_MANIFEST_DIR")).unwrap().iter().next();
+        first.map_or("src", |first| first.to_str().unwrap()).to_owned()
+    }
+
     fn name(&self, id: &str) -> String {
         self.packages[id]["name"].as_str().unwrap().to_owned()
     }
@@ -272,6 +300,40 @@ fn workspace_crates_depend_only_on_the_listed_crates() {
 
 fn layer(name: &str) -> usize {
     LAYERS.iter().position(|layer| layer.contains(&name)).unwrap_or_else(|| panic!("{name} is in no layer"))
+}
+
+#[test]
+fn directories_use_only_those_below_them() {
+    let graph = Graph::read();
+    let members = graph.directories();
+    let layer = |directory: &str| {
+        let found = DIRECTORIES.iter().position(|layer| layer.contains(&directory));
+        found.unwrap_or_else(|| panic!("{directory} is in no layer"))
+    };
+    for id in &graph.members {
+        let name = graph.name(id);
+        let own = graph.top_directory(&name);
+        for used in graph.direct_dependencies(id).into_iter().filter(|used| members.contains_key(used)) {
+            let is_built = graph.uses[id].iter().any(|built| graph.name(built) == used);
+            if !is_built && FOR_TESTS.contains(&used.as_str()) {
+                continue;
+            }
+            let other = graph.top_directory(&used);
+            assert!(
+                other == own || layer(&other) < layer(&own),
+                "{name} in {own} must not use {used} in {other}"
+            );
+        }
+    }
+}
+
+#[test]
+fn releases_are_built_without_the_backhaul() {
+    let graph = Graph::read();
+    let releases = graph.members.iter().find(|id| graph.name(id) == "skein-releases").unwrap();
+    for (id, path) in graph.reachable_from([releases.clone()]) {
+        assert_ne!(graph.name(&id), "quinn", "the dependency path is{path}");
+    }
 }
 
 #[test]

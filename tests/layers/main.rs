@@ -2,7 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking, its helpers too")]
 
-use crate::crates::{DESIGN, Graph};
+use crate::crates::{DESIGN, DIRECTORIES, Graph};
 use crate::module_graph::ModuleGraph;
 
 mod crates;
@@ -37,6 +37,16 @@ fn architecture_says_what_each_package_of_the_design_does() {
     for package in DESIGN {
         assert!(architecture.contains(&format!("\n| `{package}` | ")), "{package} has no row");
     }
+}
+
+#[test]
+fn architecture_shows_the_directories_in_their_order() {
+    let architecture = include_str!("../../docs/ARCHITECTURE.md");
+    let (_, section) = architecture.split_once("\n## Crates\n").unwrap();
+    let picture = section.split("```").nth(1).unwrap();
+    let rows = picture.lines().map(|line| line.split_whitespace().map_while(|word| word.strip_suffix('/')));
+    let shown: Vec<Vec<&str>> = rows.map(Vec::from_iter).filter(|row| !row.is_empty()).rev().collect();
+    assert_eq!(shown, DIRECTORIES);
 }
 
 #[test]

@@ -40,7 +40,9 @@ pub struct RoutingInputs<'a, S> {
 
 impl<S> std::fmt::Debug for RoutingInputs<'_, S> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("RoutingInputs").field("cluster_view", &self.cluster_view.version).finish_non_exhaustive()
+        f.debug_struct("RoutingInputs")
+            .field("cluster_view", &self.cluster_view.version)
+            .finish_non_exhaustive()
     }
 }
 
