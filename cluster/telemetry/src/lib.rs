@@ -51,11 +51,14 @@ pub use records::{Span, SpanKind};
 /// How long the shutdown of a node waits for the last spans, and again for the last log lines.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The paths by which filters of earlier versions name modules, and the crates that hold these modules.
-const RELEASED_PATHS: [(&str, &str); 3] = [
+/// The paths by which filters of earlier versions name modules, and the present paths of these modules.
+const RELEASED_PATHS: [(&str, &str); 6] = [
     ("skein::node", "skein_node"),
     ("skein::api", "skein_api_server"),
     ("skein::telemetry", "skein_telemetry"),
+    ("skein_cluster::descriptors", "skein_descriptors"),
+    ("skein_node::chores", "skein_node::local_tasks"),
+    ("skein_storage::registry", "skein_storage::cluster_store"),
 ];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -132,7 +135,7 @@ pub fn exporter(instance: &str, otlp: &[String]) -> anyhow::Result<Option<Export
     start_exporter(environment(otlp)?, instance, None)
 }
 
-/// Reads a filter. A directive that begins with one of [`RELEASED_PATHS`] also applies to the crate.
+/// Reads a filter. A directive that begins with one of [`RELEASED_PATHS`] also applies to the present path.
 fn log_filter(filter: &str) -> anyhow::Result<EnvFilter> {
     let copies = filter.split(',').flat_map(|directive| {
         let copy = move |(released, current)| {

@@ -53,7 +53,8 @@ fn spans_that_are_neither_logged_nor_exported_are_disabled() {
 
 #[test]
 fn filter_with_released_paths_selects_the_lines_of_the_crates() {
-    let filter = "warn,skein::node=debug,skein::node::health=off,skein::api::auth=info,skein::telemetry,skein::access=info";
+    let filter = "warn,skein::node=debug,skein::node::health=off,skein::api::auth=info,skein::telemetry,skein::access=info,\
+                  skein_storage::registry=debug";
     // A subscriber with this filter would enable the spans of the other tests, too.
     let targets: Targets = log_filter(filter).unwrap().to_string().parse().unwrap();
     for (target, level, is_selected) in [
@@ -64,6 +65,7 @@ fn filter_with_released_paths_selects_the_lines_of_the_crates() {
         ("skein_api_server::apps", tracing::Level::INFO, false),
         ("skein_telemetry::export", tracing::Level::TRACE, true),
         ("skein::access", tracing::Level::INFO, true),
+        ("skein_storage::cluster_store::members", tracing::Level::DEBUG, true),
     ] {
         assert_eq!(targets.would_enable(target, &level), is_selected, "{target} at {level}");
     }
