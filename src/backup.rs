@@ -26,7 +26,8 @@ use crate::progress::megabytes;
 pub(crate) enum BackupCommand {
     /// Shows or changes where backups go, and when. The first time, it creates their key
     Setup {
-        /// s3://BUCKET/PREFIX, with the variables AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_SESSION_TOKEN, AWS_REGION and AWS_ENDPOINT_URL; or a directory on a server
+        /// s3://BUCKET/PREFIX, with the variables AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_SESSION_TOKEN,
+        /// AWS_REGION and AWS_ENDPOINT_URL; or a directory on a server
         #[arg(long, value_name = "STORE")]
         to: Option<String>,
         /// The node that has the directory [default: the one that answers]

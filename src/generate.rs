@@ -24,7 +24,8 @@ pub(crate) fn completions(args: &CompletionsArgs, mut command: Command) -> anyho
 /// The arguments of `skein man`.
 #[derive(Debug, Args)]
 pub(crate) struct ManArgs {
-    /// A directory for one page per command, such as /usr/local/share/man/man1; the first page is printed when it is not given
+    /// A directory for one page per command, such as /usr/local/share/man/man1; the first page is printed when it is
+    /// not given
     directory: Option<PathBuf>,
 }
 

@@ -75,7 +75,8 @@ pub(crate) enum NodeCommand {
         /// The node
         name: NodeName,
     },
-    /// Makes this server's stopped node the cluster store's only voter, after too many others were lost for good, or gives up lost data
+    /// Makes this server's stopped node the cluster store's only voter, after too many others were lost for good, or
+    /// gives up lost data
     Recover(RecoverArgs),
     /// Prints a configuration of BIRD 2 that announces the cluster's addresses while this server's node is ready
     BirdConfig(BirdConfigArgs),

@@ -181,7 +181,8 @@ fn trace_shape() -> Value {
     })
 }
 
-/// `GET /skein/v1/testbed/snapshot`: the same file, for the button of the dashboard. The testbed's API proxy checks the token.
+/// `GET /skein/v1/testbed/snapshot`: the same file, for the button of the dashboard. The testbed's API proxy checks the
+/// token.
 pub(crate) fn router(testbed: Testbed) -> axum::Router {
     axum::Router::new().route("/snapshot", get(download)).with_state(testbed)
 }

@@ -1,5 +1,5 @@
 //! The routes for faults and for the leases of scenarios, below `/skein/v1/testbed`. They are part of the
-//! testbed's API server ([`skein_testbed::Front`]), which checks the token.
+//! testbed's API server ([`skein_testbed::ApiProxy`]), which checks the token.
 
 use axum::extract::rejection::JsonRejection;
 use axum::extract::{Path, State};

@@ -23,8 +23,8 @@ pub enum Fault {
     Pause { node: String },
     /// A node is drained, terminated and started again. This fault needs no healing.
     Restart { node: String },
-    /// A node is restarted with a copy of its cluster store that lacks the changes of the last seconds. This fault needs no
-    /// healing.
+    /// A node is restarted with a copy of its cluster store that lacks the changes of the last seconds. This fault
+    /// needs no healing.
     Restore { node: String },
     /// A second process is started from a copy of a node's data directory, and has to be refused. This fault needs no
     /// healing.

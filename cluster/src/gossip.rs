@@ -194,7 +194,8 @@ impl Gossip {
         self.restart_state.lock().await.version_requests.close();
     }
 
-    /// Publishes the reason why this node cannot follow the cluster store or update its cluster view, or `None` when it can.
+    /// Publishes the reason why this node cannot follow the cluster store or update its cluster view, or `None` when it
+    /// can.
     ///
     /// # Errors
     /// [`ValueTooLong`] if the text is too long; nothing is changed then.

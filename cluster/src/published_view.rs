@@ -1,4 +1,4 @@
-//! The published cluster view of the cluster's state. One publisher replaces it, and any number of
+//! The published cluster view. One publisher replaces it, and any number of
 //! readers load it without a lock.
 
 use std::sync::Arc;

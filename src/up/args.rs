@@ -69,7 +69,8 @@ pub(crate) struct ClusterArgs {
     /// Starts the cluster without the sample app
     #[arg(long)]
     pub(super) no_demo: bool,
-    /// Deploys this app instead of the sample app, one Machine per node. May be repeated: each app is then deployed from the directory of its file, in this order
+    /// Deploys this app instead of the sample app, one Machine per node. May be repeated: each app is then deployed
+    /// from the directory of its file, in this order
     #[arg(short, long, value_name = "FILE")]
     pub(super) config: Vec<PathBuf>,
     /// Sets the secrets of this file, with lines NAME=VALUE, before the first deploy: for all apps, or for one; may be repeated

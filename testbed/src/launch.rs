@@ -260,7 +260,8 @@ async fn check_ports(ports: [Option<u16>; 2]) -> Result<(), TestbedError> {
 /// Starts nodes concurrently. This uses no tasks, so that dropping the future stops all starts at once.
 async fn start_all(starter: &Starter, nodes: &[Arc<Node>]) -> Result<(), TestbedError> {
     let (voters, others) = nodes.split_at(nodes.len().min(VOTERS - 1));
-    // Nodes that join together share the cluster store's writes and gossip's rounds. With many more at once, their dials time out.
+    // Nodes that join together share the cluster store's writes and gossip's rounds. With many more at once, their
+    // dials time out.
     let window = (std::thread::available_parallelism().map_or(1, usize::from) * 2).max(MIN_CONCURRENT_STARTS);
     for nodes in [voters, others] {
         let mut starting = VecDeque::new();

@@ -256,12 +256,12 @@ impl Testbed {
         self.start_again(node).await
     }
 
-    /// Copies the cluster store of a running node, lets the cluster confirm further changes, and restarts the node with the
-    /// copy.
+    /// Copies the cluster store of a running node, lets the cluster confirm further changes, and restarts the node with
+    /// the copy.
     ///
     /// # Errors
-    /// As [`Self::restart`]; also if the node is the only one, since it would refuse to start, or if the cluster store takes
-    /// no change.
+    /// As [`Self::restart`]; also if the node is the only one, since it would refuse to start, or if the cluster store
+    /// takes no change.
     pub async fn restore_cluster_store(&self, name: &str) -> Result<(), TestbedError> {
         let node = self.node(name)?;
         if self.0.nodes.len() == 1 {
@@ -520,7 +520,8 @@ impl Testbed {
         let _requested = ending.wait_for(|ending| *ending).await;
     }
 
-    /// Ends all nodes at once (SIGTERM, then SIGKILL), waits for all processes, and removes the directory unless it is kept.
+    /// Ends all nodes at once (SIGTERM, then SIGKILL), waits for all processes, and removes the directory unless it is
+    /// kept.
     ///
     /// # Errors
     /// If a process cannot be ended or the directory cannot be removed.

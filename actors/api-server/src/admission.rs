@@ -1,7 +1,8 @@
 //! Decides whether a call is admitted, and ends it when it would no longer be.
 //!
-//! A node checks tokens against its own copy of the cluster store. While it can't trust that copy, a token that it knows may
-//! have been revoked. It then admits only what keeps apps running and what the operator needs to deal with the node.
+//! A node checks tokens against its own copy of the cluster store. While it can't trust that copy, a token that it
+//! knows may have been revoked. It then admits only what keeps apps running and what the operator needs to deal with
+//! the node.
 
 use std::net::SocketAddr;
 use std::time::Duration;

@@ -1,5 +1,5 @@
-//! Errors of the API. They have one JSON form. This module maps refusals of the cluster store and errors of Machines to HTTP
-//! statuses.
+//! Errors of the API. They have one JSON form. This module maps refusals of the cluster store and errors of Machines to
+//! HTTP statuses.
 
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};

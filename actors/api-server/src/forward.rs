@@ -26,7 +26,8 @@ use super::{ApiState, silence};
 const FORWARDED: HeaderName = HeaderName::from_static("skein-forwarded");
 /// Marks a forwarded call for which the receiver chooses the node that carries it out.
 const DECIDES: HeaderName = HeaderName::from_static("skein-decides");
-/// The last cluster store entry that the sender had applied. The receiver must have applied it before it handles the call.
+/// The last cluster store entry that the sender had applied. The receiver must have applied it before it handles the
+/// call.
 const APPLIED: HeaderName = HeaderName::from_static("skein-applied");
 pub(crate) const LEASE_NONCE: HeaderName = HeaderName::from_static("fly-machine-lease-nonce");
 /// The longest wait for this node's cluster store to reach the sender's entry.

@@ -1,7 +1,7 @@
 //! Limits how many calls of one organization run at the same time.
 //!
-//! The cluster store stores changes in the order of their arrival. Without a limit, a script that makes hundreds of calls at
-//! once would delay the changes of all other users until its own are stored.
+//! The cluster store stores changes in the order of their arrival. Without a limit, a script that makes hundreds of
+//! calls at once would delay the changes of all other users until its own are stored.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};

@@ -189,7 +189,8 @@ async fn begin(
         check(&state, app, &target)?;
     }
     state.propose(command).await?;
-    // Below that level the cluster store does not record that a user has removed the name, so only a first release adds it.
+    // Below that level the cluster store does not record that a user has removed the name, so only a first release adds
+    // it.
     if before.level() >= ADDRESSES_LEVEL || before.current_release(app.id).is_none() {
         add_own_name(&state, app, &ServicePorts::of(target.groups.values().map(|group| &group.config))).await;
     }

@@ -31,8 +31,8 @@ impl Route {
         self
     }
 
-    /// Permits the operator also on a node that can't trust its cluster store, for a route that is needed to deal with such a
-    /// node.
+    /// Permits the operator also on a node that can't trust its cluster store, for a route that is needed to deal with
+    /// such a node.
     pub(super) fn repairs(mut self) -> Self {
         self.rule.repairs = true;
         self

@@ -14,7 +14,8 @@ use crate::lease::Leases;
 use crate::name_locks::NameLocks;
 use crate::org_queue::OrgQueues;
 
-/// How long a call waits until its change has reached this node's own cluster view. After that the response is sent anyway.
+/// How long a call waits until its change has reached this node's own cluster view. After that the response is sent
+/// anyway.
 pub(crate) const READ_YOUR_WRITES: Duration = Duration::from_secs(2);
 
 /// The node, and what the API keeps between calls. Clones share it.

@@ -1,7 +1,7 @@
 //! Backups of a cluster, their restore, and copies of volumes between nodes.
 //!
-//! One node leads a backup: it stores the cluster store, the images and the Machines, encrypted for a key whose private part
-//! no server has. The node of each volume adds a snapshot to that volume's restic repository.
+//! One node leads a backup: it stores the cluster store, the images and the Machines, encrypted for a key whose private
+//! part no server has. The node of each volume adds a snapshot to that volume's restic repository.
 //!
 //! | module | job |
 //! |---|---|

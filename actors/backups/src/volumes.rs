@@ -108,7 +108,8 @@ impl Access {
         Repository::open(self.backend(copy.seal), &password.map(Credentials::Password).map_or_else(own, Ok)?)
     }
 
-    /// After a failure, a directory gets its space back at once. In a bucket, the next attempt builds on what has arrived.
+    /// After a failure, a directory gets its space back at once. In a bucket, the next attempt builds on what has
+    /// arrived.
     fn clean_up(&self, scratch: &Path, has_failed: bool) -> Result<(), BackupError> {
         folder_tree::remove(&folder_tree::unfinished_name(scratch))?;
         if has_failed

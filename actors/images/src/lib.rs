@@ -1,8 +1,8 @@
 //! Images: stored in the cluster, pulled from other registries, and unpacked for Machines.
 //!
-//! The cluster store says which images exist and which nodes hold them (`skein_model::facts::Image`). Each node keeps blobs
-//! and unpacked trees in its data directory, behind the handle [`Images`]. [`local`] is the command line's side: it
-//! reads and makes images on the user's host.
+//! The cluster store says which images exist and which nodes hold them (`skein_model::facts::Image`). Each node keeps
+//! blobs and unpacked trees in its data directory, behind the handle [`Images`]. [`local`] is the command line's side:
+//! it reads and makes images on the user's host.
 
 mod architectures;
 mod blobs;

@@ -1,7 +1,8 @@
 //! The unpacked images of a node, and the directories to which running Machines write.
 //!
 //! Each is a directory that its users lock with `flock`: the node while it starts a Machine, and machine-init for as long
-//! as the Machine runs. The locks therefore hold across a restart of the node, and a directory without one can be removed.
+//! as the Machine runs. The locks therefore hold across a restart of the node, and a directory without one can be
+//! removed.
 
 pub(crate) mod sharing;
 

@@ -1,4 +1,5 @@
-//! Orders and renews the certificates of apps' host names. One node at a time does this, under a lease in the cluster store.
+//! Orders and renews the certificates of apps' host names. One node at a time does this, under a lease in the cluster
+//! store.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -169,8 +169,8 @@ pub struct NodeConfig {
     /// The maximum number of Machines of an app in a region that autostop stops at a time. Default 1.
     #[serde(default = "autostop_batch")]
     pub autostop_batch: NonZeroU32,
-    /// How long a voter of the cluster store may be unreachable before another node replaces it as a voter, in milliseconds.
-    /// Default 300,000; a testbed sets 30,000. The leader's value applies.
+    /// How long a voter of the cluster store may be unreachable before another node replaces it as a voter, in
+    /// milliseconds. Default 300,000; a testbed sets 30,000. The leader's value applies.
     #[serde(default = "replace_voter_after_ms")]
     pub replace_voter_after_ms: NonZeroU32,
     /// Whether the operator's token can inject faults into this node and its links. Default `true`.

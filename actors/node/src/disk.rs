@@ -77,7 +77,8 @@ impl DiskWatch {
                 );
                 progress::record(&self.cluster_store.step_aside().await);
             } else if room == FreeSpace::None && self.reader.load().nodes.len() > 1 {
-                // The cluster store notices a full disk, and elects another leader, at its next write. That should not be a user's.
+                // The cluster store notices a full disk, and elects another leader, at its next write. That should not
+                // be a user's.
                 progress::record(&self.cluster_store.catch_up().await);
             }
         }

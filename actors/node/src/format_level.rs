@@ -49,8 +49,8 @@ pub(super) async fn run(
                     }
                 }
             }
-            // A new leader does not change the cluster store's state, so `changed` does not report it. The timeout repeats
-            // the check.
+            // A new leader does not change the cluster store's state, so `changed` does not report it. The timeout
+            // repeats the check.
             if matches!(tokio::time::timeout(CHECK_INTERVAL, states.changed()).await, Ok(Err(_))) {
                 return;
             }

@@ -166,7 +166,8 @@ impl NodeHandle {
         }
     }
 
-    /// As [`Convergence::barrier`], without the cluster store, so that a node which is behind the cluster store can be drained.
+    /// As [`Convergence::barrier`], without the cluster store, so that a node which is behind the cluster store can be
+    /// drained.
     ///
     /// # Errors
     /// As [`Convergence::barrier`].
@@ -218,8 +219,8 @@ impl NodeHandle {
         Ok(())
     }
 
-    /// Returns once this node was removed from the cluster: its own cluster store says so, or the other members refuse its
-    /// connections.
+    /// Returns once this node was removed from the cluster: its own cluster store says so, or the other members refuse
+    /// its connections.
     pub async fn until_removed(&self) {
         let mut states = self.cluster_store.watch();
         let removed_in_cluster_store = async {

@@ -56,7 +56,8 @@ impl Inbound for NodeInbound {
                     Ok(codec::encode(&versions).into())
                 }
                 Query::Barrier(mut versions) => {
-                    // A node with a full disk can't follow the cluster store, and must not hold up the commands for others.
+                    // A node with a full disk can't follow the cluster store, and must not hold up the commands for
+                    // others.
                     if this.node.cluster_store.trouble() == Some(ReplicationProblem::DiskFull) {
                         versions.iter_mut().for_each(|versions| versions.applied = 0);
                     }

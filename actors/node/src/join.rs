@@ -87,8 +87,8 @@ impl Admission {
         })
     }
 
-    /// Checks the command against this node's copy of the cluster store. Any client that reaches the backhaul port can send
-    /// a join request, so a refusal must not write a log entry.
+    /// Checks the command against this node's copy of the cluster store. Any client that reaches the backhaul port can
+    /// send a join request, so a refusal must not write a log entry.
     async fn check(&self, command: &Command) -> Result<(), JoinRefusal> {
         let preview = || self.cluster_store.state().preview(command, clock::unix_ms());
         if preview().is_ok() {

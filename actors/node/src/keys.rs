@@ -2,7 +2,8 @@
 //!
 //! A replacement has three steps. Every node stores the new data key. Then the cluster store gets the new CAs, at
 //! which each node certifies itself and begins to encrypt with that key. Last, all secrets are encrypted again. Keys
-//! travel only between nodes whose own keys the cluster store lists, because a thief of a server can certify further nodes.
+//! travel only between nodes whose own keys the cluster store lists, because a thief of a server can certify further
+//! nodes.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

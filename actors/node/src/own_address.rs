@@ -39,8 +39,8 @@ pub(super) async fn check_no_duplicate(
     }
 }
 
-/// Keeps this node's address in the cluster store up to date. Returns when another process has taken over the identity, with
-/// the address of that process.
+/// Keeps this node's address in the cluster store up to date. Returns when another process has taken over the identity,
+/// with the address of that process.
 ///
 /// This detects copies that could not reach each other when the later one started. A process whose registered address
 /// differs from its own contacts that address. Only the older process ends, so the two never both end.
@@ -53,7 +53,8 @@ pub(super) async fn run(
     tokio::select! {
         other_address = update_cluster_store(&cluster_store, &backhaul, number, own) => other_address,
         other_address = poll_other_nodes(&cluster_store, &backhaul, number, own) => other_address,
-        // The two processes displace each other's connections, so the other one may never get its address into the cluster store.
+        // The two processes displace each other's connections, so the other one may never get its address into the
+        // cluster store.
         address = backhaul.until_replaced() => address,
     }
 }
@@ -88,7 +89,8 @@ pub(super) async fn publish_entrance(
     cancel.run_until_cancelled(publishing).await;
 }
 
-/// Asks the other nodes in turn, because a copy with this node's identity may keep cluster store updates from arriving here.
+/// Asks the other nodes in turn, because a copy with this node's identity may keep cluster store updates from arriving
+/// here.
 async fn poll_other_nodes(
     cluster_store: &RaftStore,
     backhaul: &Backhaul,

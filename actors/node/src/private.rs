@@ -25,8 +25,8 @@ use super::outside_network::OutsideConnector;
 use super::policies::FilteringRouter;
 use super::supervised_task;
 
-/// How long the packets of Machines wait for the cluster store after a start. Then the policies on this node's disk apply,
-/// so that apps do not depend on the other nodes.
+/// How long the packets of Machines wait for the cluster store after a start. Then the policies on this node's disk
+/// apply, so that apps do not depend on the other nodes.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 /// The pause before the cluster store is asked again.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
@@ -108,8 +108,8 @@ impl PrivateNetwork {
     }
 }
 
-/// Opens the router once it knows what the packets of Machines may reach. After a start, the cluster store can lack policies:
-/// those that were made while the node was unreachable, and those that it applied just before a crash.
+/// Opens the router once it knows what the packets of Machines may reach. After a start, the cluster store can lack
+/// policies: those that were made while the node was unreachable, and those that it applied just before a crash.
 async fn open(router: PacketRouter, filtering: Arc<FilteringRouter>, cluster_store: RaftStore, edge: Edge) {
     let catching_up = async {
         while let Err(error) = cluster_store.catch_up().await {

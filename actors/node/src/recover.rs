@@ -87,7 +87,8 @@ async fn open_cluster_store(data_dir: &Path) -> anyhow::Result<(NodeName, Recove
     Ok((identity.name().clone(), Recovery::open(&data_dir.join(CLUSTER_STORE), identity.number()).await?))
 }
 
-/// The cluster store of a stopped node that is an older copy. Its `Display` output explains the consequences of accepting it.
+/// The cluster store of a stopped node that is an older copy. Its `Display` output explains the consequences of
+/// accepting it.
 #[derive(Debug)]
 pub struct RestoredCopy {
     name: NodeName,
@@ -126,7 +127,8 @@ impl RestoredCopy {
     }
 }
 
-/// The cluster store of a stopped node that is to be replaced by the leader's. Its `Display` output explains the consequences.
+/// The cluster store of a stopped node that is to be replaced by the leader's. Its `Display` output explains the
+/// consequences.
 #[derive(Debug)]
 pub struct DivergedClusterStore {
     name: NodeName,

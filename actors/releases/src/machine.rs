@@ -160,7 +160,8 @@ pub(crate) fn stamped(config: &MachineConfig, version: u32, role: Role) -> Machi
     config
 }
 
-/// The configuration that a Machine should have, for one whose node is unreachable. One that `is_behind` has an unknown version.
+/// The configuration that a Machine should have, for one whose node is unreachable. One that `is_behind` has an unknown
+/// version.
 pub(crate) fn expected_config(
     target: &Target,
     group: &str,

@@ -41,7 +41,8 @@ impl Client {
         self.send(Method::POST, "/skein/v1/barrier", EMPTY).done()
     }
 
-    /// As [`Self::barrier`], for changes of nodes and Machines. It does not wait for a node that is behind the cluster store.
+    /// As [`Self::barrier`], for changes of nodes and Machines. It does not wait for a node that is behind the cluster
+    /// store.
     pub fn gossip_barrier(&self) -> Call<()> {
         self.send(Method::POST, "/skein/v1/barrier?gossip_only", EMPTY).done()
     }

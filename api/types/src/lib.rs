@@ -137,8 +137,8 @@ pub struct NodeJson {
     pub suspect: bool,
     /// The node's role in the cluster store: `leader`, `voter` or `learner`.
     pub registry: String,
-    /// Why the node cannot follow the cluster store or trust its copy of it, and refuses API tokens; or [`STALE_VIEW`]. Absent when there is no
-    /// problem.
+    /// Why the node cannot follow the cluster store or trust its copy of it, and refuses API tokens; or [`STALE_VIEW`].
+    /// Absent when there is no problem.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub trouble: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]

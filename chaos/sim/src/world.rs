@@ -7,8 +7,8 @@
 //! A trace is a list of inputs with their times. The seed generates the full trace. To shrink a failing run, the
 //! simulator repeats it with a subset of the full trace, in which each input keeps its original index.
 //!
-//! The cluster store is the state that the cluster replicates with Raft. A fold is the step in which a node merges changes
-//! from gossip and the cluster store into its cluster view.
+//! The cluster store is the state that the cluster replicates with Raft. A fold is the step in which a node merges
+//! changes from gossip and the cluster store into its cluster view.
 //!
 //! The edge of a request is the node that the client connects to. Its worker is the node that runs the Machine.
 

@@ -67,7 +67,8 @@ impl EdgeTracker {
         self.steady_for
     }
 
-    /// Judges the edges as of now. It reads gossip and the cluster store themselves, so a stale cluster view does not affect it.
+    /// Judges the edges as of now. It reads gossip and the cluster store themselves, so a stale cluster view does not
+    /// affect it.
     pub fn observe(
         &mut self,
         (own, own_report): (NodeNumber, EdgeReport),

@@ -17,8 +17,8 @@ use crate::region::RegionCode;
 pub enum GossipKey {
     /// `node`: a [`NodeRecord`].
     Node,
-    /// `trouble`: a string that says why the node cannot follow the cluster store or update its cluster view. Present only
-    /// while the problem lasts.
+    /// `trouble`: a string that says why the node cannot follow the cluster store or update its cluster view. Present
+    /// only while the problem lasts.
     Trouble,
     /// `edge`: a [`crate::edges::EdgeReport`], from format level 3.
     Edge,

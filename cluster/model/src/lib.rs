@@ -1,4 +1,5 @@
-//! The cluster's model: ids, the facts of the cluster store, the cluster view, and the formats that nodes store and exchange.
+//! The cluster's model: ids, the facts of the cluster store, the cluster view, and the formats that nodes store and
+//! exchange.
 //!
 //! The crate opens no sockets, spawns no tasks and reads no clock. The current time and a source of
 //! randomness ([`Random`]) are parameters, so the same code runs in a node, in property tests and in the simulator.

@@ -17,7 +17,8 @@ use skein_clock as clock;
 /// The assumed round trip to a node whose region is not known.
 const UNKNOWN_RTT: Duration = Duration::from_millis(100);
 
-/// How long a relayed query proves that its other end is reached. Each node queries the cluster store's leader more often.
+/// How long a relayed query proves that its other end is reached. Each node queries the cluster store's leader more
+/// often.
 const DETOUR_PROOF_MS: u64 = 5_000;
 
 /// How long requests wait for a peer that restarts. It has up to 3 s to end, and 5 s to start.
@@ -62,7 +63,8 @@ impl Peers {
         }
     }
 
-    /// Lets no peer that is added from now on count as nearer than its region, also while that latency is not simulated yet.
+    /// Lets no peer that is added from now on count as nearer than its region, also while that latency is not simulated
+    /// yet.
     pub fn assume_distances(&self) {
         self.assumes_distances.store(true, Ordering::Relaxed);
     }

@@ -1,7 +1,7 @@
 //! Changes the identity of a running node: renews its certificate, and follows the cluster to new keys.
 //!
-//! New keys are offered to every node before the cluster store uses them, so no secret ever depends on a key that only one
-//! node has. The file `data.keys` keeps them, with the keys that they have replaced.
+//! New keys are offered to every node before the cluster store uses them, so no secret ever depends on a key that only
+//! one node has. The file `data.keys` keeps them, with the keys that they have replaced.
 
 use std::path::Path;
 use std::sync::{Arc, PoisonError};

@@ -77,8 +77,8 @@ pub fn pack(from: &Path, to: &mut dyn Write, mut sent: Option<SentAhead>) -> io:
     })
 }
 
-/// Writes the contents of the files of `from`, which may change meanwhile, as one flat directory. What can't be read now is
-/// left to [`pack`].
+/// Writes the contents of the files of `from`, which may change meanwhile, as one flat directory. What can't be read
+/// now is left to [`pack`].
 ///
 /// # Errors
 /// When `to` fails.

@@ -23,7 +23,8 @@ const FILE_BYTES: u64 = 16 << 10;
 /// Whether the caller has the content of a file already.
 type IsKnown = Box<dyn Fn(&Path, &Item) -> bool + Send>;
 
-/// Copies a directory that nothing changes, with owners, modes, times, extended attributes, holes, links and special files.
+/// Copies a directory that nothing changes, with owners, modes, times, extended attributes, holes, links and special
+/// files.
 ///
 /// # Errors
 /// When `from` is missing, a part of it can't be copied, or `is_cancelled` returns `true`. The directory with the

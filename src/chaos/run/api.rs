@@ -1,5 +1,5 @@
-//! The routes through which the dashboard runs built-in scenarios, below `/skein/v1/testbed`. The testbed's API proxy checks
-//! the token.
+//! The routes through which the dashboard runs built-in scenarios, below `/skein/v1/testbed`. The testbed's API proxy
+//! checks the token.
 //!
 //! A run does the same as `skein chaos run --cluster`, on a thread of the launcher. The launcher keeps the latest run,
 //! so every page shows it, and it continues when the page is closed.

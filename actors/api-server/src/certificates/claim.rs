@@ -56,8 +56,8 @@ async fn prove_ownership(
     })
 }
 
-/// Looks up the DNS records of a host name and stores the result in the cluster store: proof of ownership, missing records,
-/// and a new attempt to order a certificate.
+/// Looks up the DNS records of a host name and stores the result in the cluster store: proof of ownership, missing
+/// records, and a new attempt to order a certificate.
 pub(super) async fn look_up_records(
     state: &ApiState,
     app: AppId,

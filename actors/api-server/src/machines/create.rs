@@ -218,8 +218,8 @@ async fn create_locally(
     Ok(CreatedMachine { machine, nonce: lease.transpose()?.map(|lease| lease.nonce) })
 }
 
-/// Waits until this node's own cluster view has the Machine and its configuration, so that the client finds the Machine and
-/// its volumes with its next call. The Machine exists even if that times out.
+/// Waits until this node's own cluster view has the Machine and its configuration, so that the client finds the Machine
+/// and its volumes with its next call. The Machine exists even if that times out.
 ///
 /// # Errors
 /// 404 when the app was deleted in the meantime. The Machine's node then destroys the Machine.

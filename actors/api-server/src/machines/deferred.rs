@@ -1,5 +1,5 @@
-//! Defers calls on a Machine whose node is unreachable. The cluster store stores the operation, and the node carries it out
-//! when it is back.
+//! Defers calls on a Machine whose node is unreachable. The cluster store stores the operation, and the node carries it
+//! out when it is back.
 
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, Method, StatusCode};

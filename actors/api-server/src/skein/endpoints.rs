@@ -118,8 +118,8 @@ async fn endpoints_of_nodes(
         match answer {
             Ok((number, Ok(endpoints))) => found.push((number, endpoints)),
             Ok((_, Err(error))) if is_single_node => return Err(error),
-            // A node that can't open its endpoints, or died after the cluster view was taken, is left out: no client could
-            // connect there.
+            // A node that can't open its endpoints, or died after the cluster view was taken, is left out: no client
+            // could connect there.
             Ok((number, Err(error))) => {
                 tracing::warn!(%number, error = error.message, "the endpoints of a node are missing from the result");
             }

@@ -114,7 +114,7 @@ pub(super) async fn nodes(State(state): State<ApiState>) -> Response {
             "learner"
         }
     };
-    // This node's own `trouble` can't reach its cluster view while the cluster view is stale.
+    // This node's own `trouble` can't reach its cluster view while that is stale.
     let is_stale = state.node().publish_status.is_stale(clock::monotonic_ms());
     let edges = state.node().edges.current();
     let nodes = facts.nodes().map(|node| {

@@ -17,7 +17,8 @@ use crate::body::storage::BodyStorage;
 
 /// The bytes of one read.
 const READ_SIZE: u64 = 64 << 10;
-/// Bodies leave a fifth of the disk free, or this many bytes of a large one. The cluster store and volumes share the disk.
+/// Bodies leave a fifth of the disk free, or this many bytes of a large one. The cluster store and volumes share the
+/// disk.
 const MAX_RESERVE: u64 = 4 << 30;
 
 /// Returns the file and its new length.

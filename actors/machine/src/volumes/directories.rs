@@ -11,8 +11,8 @@ use skein_model::machine::MachineConfig;
 use super::records;
 use crate::protocol::RunAs;
 
-/// The directories of a Machine's volumes, each with the path at which the Machine sees it. `volumes` is the directory of all
-/// volumes. The directories were created when the Machine got the volumes.
+/// The directories of a Machine's volumes, each with the path at which the Machine sees it. `volumes` is the directory
+/// of all volumes. The directories were created when the Machine got the volumes.
 ///
 /// # Errors
 /// A message for the Machine's events.

@@ -107,8 +107,8 @@ impl Egress {
         }
     }
 
-    /// The pair of this node that a Machine of `peer` has. The cluster store of this node may learn of it later than that of
-    /// the Machine's node.
+    /// The pair of this node that a Machine of `peer` has. The cluster store of this node may learn of it later than
+    /// that of the Machine's node.
     async fn own_pair(&self, peer: NodeNumber, machine: MachineId) -> Option<AddressPair> {
         let mut states = self.cluster_store.watch();
         let is_known = states.wait_for(|(_, state)| {

@@ -1,4 +1,5 @@
-//! The fourth phase of a start: the node publishes its record and its cluster views, and its parts become a [`NodeHandle`].
+//! The fourth phase of a start: the node publishes its record and its cluster views, and its parts become a
+//! [`NodeHandle`].
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -170,8 +171,8 @@ pub(super) async fn assemble(
     })
 }
 
-/// Starts the thread that merges gossip and the cluster store into cluster views. Returns the queues for the configurations that
-/// the node fetches from other nodes.
+/// Starts the thread that merges gossip and the cluster store into cluster views. Returns the queues for the
+/// configurations that the node fetches from other nodes.
 async fn publish_cluster_views(
     prepared: &Prepared,
     cluster: &Cluster,

@@ -1,5 +1,5 @@
-//! Starts the background tasks that follow the cluster store, gossip and the Machines. They run under the supervisor until
-//! the node ends. `serve.rs` starts the others.
+//! Starts the background tasks that follow the cluster store, gossip and the Machines. They run under the supervisor
+//! until the node ends. `serve.rs` starts the others.
 
 use std::sync::Arc;
 

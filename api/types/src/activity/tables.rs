@@ -42,8 +42,8 @@ pub struct Changes {
 }
 
 impl Tables {
-    /// The rows of a cluster view, without links. `leader` leads the cluster store, and `is_silent` tells which nodes do not
-    /// answer.
+    /// The rows of a cluster view, without links. `leader` leads the cluster store, and `is_silent` tells which nodes
+    /// do not answer.
     pub fn new(
         cluster_view: &ClusterView,
         regions: &Regions,

@@ -1,4 +1,5 @@
-//! Sends messages to the cluster store of another node, and remembers which nodes have answered this node as their leader.
+//! Sends messages to the cluster store of another node, and remembers which nodes have answered this node as their
+//! leader.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;

@@ -1,8 +1,8 @@
 //! Remembers outside the cluster store's file what this node has confirmed to others: its vote and the end of its log.
 //!
 //! Raft is safe only if a node never forgets either. A restored copy of the cluster store's file has forgotten both, and
-//! only a record outside that file can show it. The mark is written after the cluster store's file and synced later, so it
-//! can be older than the log, but never newer unless the file was replaced.
+//! only a record outside that file can show it. The mark is written after the cluster store's file and synced later, so
+//! it can be older than the log, but never newer unless the file was replaced.
 
 use std::fs::File;
 use std::io;
@@ -131,8 +131,8 @@ impl Mark {
         self.0.end()
     }
 
-    /// Changes the mark and writes it. A failure is only logged: an older mark still holds, and the cluster store must not
-    /// stop because of it.
+    /// Changes the mark and writes it. A failure is only logged: an older mark still holds, and the cluster store must
+    /// not stop because of it.
     pub(super) async fn change(&self, change: impl FnOnce(&mut LogEnd)) {
         change(&mut self.0.end.lock().unwrap_or_else(PoisonError::into_inner));
         self.0.report(self.on_thread(MarkFile::write).await);

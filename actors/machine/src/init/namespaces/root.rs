@@ -66,8 +66,8 @@ pub(super) struct WorkingDir<'a> {
 }
 
 impl<'a> WorkingDir<'a> {
-    /// Opens the directory on this host. `None` also if it does not exist or may not be entered, or if its path has a symbolic link,
-    /// which another user may have made.
+    /// Opens the directory on this host. `None` also if it does not exist or may not be entered, or if its path has a
+    /// symbolic link, which another user may have made.
     pub(super) fn open(path: &'a Path) -> io::Result<Option<Self>> {
         if !path.ancestors().any(own_directories::contains) {
             return Ok(None);
