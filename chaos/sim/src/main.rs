@@ -67,11 +67,8 @@ enum Command {
         #[arg(long, value_delimiter = ',', default_value = "0,2,5")]
         loss: Vec<f64>,
     },
-    /// Compares the models of chitchat and openraft with the real implementations.
+    /// Compares the model of gossip with the real chitchat.
     Fit {
-        /// Measures only gossip, or only the cluster store.
-        #[arg(long)]
-        only: Option<Model>,
         /// The numbers of nodes.
         #[arg(long, value_delimiter = ',', default_value = "25,100")]
         nodes: Vec<u32>,
@@ -84,22 +81,7 @@ enum Command {
         /// The number of node failures to measure in each case.
         #[arg(long, default_value_t = 8)]
         deaths: u32,
-        /// The number of cluster store writes to measure for each number of nodes. A write takes up to one second
-        /// of real time.
-        #[arg(long, default_value_t = 40)]
-        writes: u32,
-        /// The number of leader failures to measure for each number of nodes. A failure takes several seconds
-        /// of real time.
-        #[arg(long, default_value_t = 5)]
-        leaders: u32,
     },
-}
-
-/// An implementation that has a model.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-enum Model {
-    Gossip,
-    Registry,
 }
 
 fn main() -> anyhow::Result<ExitCode> {
@@ -125,15 +107,12 @@ fn main() -> anyhow::Result<ExitCode> {
             std::fs::write(out.join("simulator.svg"), figures::plot(&figures))?;
             Ok(ExitCode::SUCCESS)
         }
-        Command::Fit { only, nodes, loss, changes, deaths, writes, leaders } => {
+        Command::Fit { nodes, loss, changes, deaths } => {
             let seed = Seed::new(1);
             print_heading();
             for count in &nodes {
-                for loss in loss.iter().filter(|_| only != Some(Model::Registry)) {
+                for loss in &loss {
                     print_table(&fit::gossip::rows(*count, loss / 100.0, changes, deaths, &seed)?);
-                }
-                if only != Some(Model::Gossip) {
-                    print_table(&fit::cluster_store::rows(*count, writes, leaders, &seed)?);
                 }
             }
             Ok(ExitCode::SUCCESS)
