@@ -86,7 +86,7 @@ const MAY_USE: &[(&str, &[&[&str]], &str)] = &[
     (
         "skein-sim",
         &[
-            &["skein-cluster", "skein-model", "skein-routing", "skein-storage"],
+            &["skein-cluster", "skein-model", "skein-routing"],
             &["skein-api-types", "skein-clock", "skein-entropy", "skein-releases"],
         ],
         "it simulates decisions, not input and output",

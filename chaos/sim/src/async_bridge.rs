@@ -1,11 +1,8 @@
 //! Helpers to implement the asynchronous traits of `skein-cluster` without a runtime. A call through a trait
-//! marks its node in [`PendingNodes`]. After each event, the owner of the clock handles the marked nodes and
-//! polls the futures.
+//! marks its node in [`PendingNodes`]. After each event, the owner of the clock handles the marked nodes.
 
 use std::collections::BTreeSet;
-use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::task::{Context, Poll, Waker};
 
 use skein_model::NodeNumber;
 
@@ -27,13 +24,4 @@ impl PendingNodes {
 /// Locks a mutex and ignores poisoning: the mutexes hold plain data that a panic cannot leave inconsistent.
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-/// Polls a future once. Nothing wakes the future, so the caller must poll it after each event that can
-/// complete it.
-pub fn poll<F: Future + ?Sized>(future: Pin<&mut F>) -> Option<F::Output> {
-    match future.poll(&mut Context::from_waker(Waker::noop())) {
-        Poll::Ready(output) => Some(output),
-        Poll::Pending => None,
-    }
 }

@@ -130,12 +130,12 @@ impl GossipCluster {
         if let Some(member) = self.members.get(&number) {
             member.set_machines(&machines).unwrap_or_else(|error| panic!("{error}"));
         }
-        self.process_cluster_store_writes_and_gossip_changes();
+        self.process_changes();
     }
 
-    fn process_cluster_store_writes_and_gossip_changes(&mut self) {
+    fn process_changes(&mut self) {
         let mut later = Vec::new();
-        self.gossipers.process_cluster_store_writes_and_gossip_changes(self.now(), &mut later);
+        self.gossipers.process_changes(self.now(), &mut later);
         self.put(later);
     }
 
@@ -161,7 +161,7 @@ impl GossipCluster {
         let result = member.set_node(&node_record(number, region_of(&self.regions, number)));
         debug_assert!(result.is_ok(), "a node's record is short");
         self.members.insert(number, member);
-        self.process_cluster_store_writes_and_gossip_changes();
+        self.process_changes();
     }
 
     pub fn run(&mut self, time: Micros) {

@@ -63,7 +63,7 @@ impl Gossipers {
     }
 
     /// Starts a node. Its first tick is due now. The caller sets the node's records through the returned
-    /// handle and then calls [`Gossipers::process_cluster_store_writes_and_gossip_changes`].
+    /// handle and then calls [`Gossipers::process_changes`].
     pub fn start(
         &mut self,
         now: Micros,
@@ -84,7 +84,7 @@ impl Gossipers {
     }
 
     /// Schedules an evaluation for each node whose records changed since the last call.
-    pub fn process_cluster_store_writes_and_gossip_changes(&mut self, now: Micros, later: &mut FutureEvents) {
+    pub fn process_changes(&mut self, now: Micros, later: &mut FutureEvents) {
         for number in self.pending.take() {
             if let Some(node) = self.nodes.get_mut(&number) {
                 node.schedule_evaluation(now, number, later);

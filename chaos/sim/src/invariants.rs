@@ -12,7 +12,6 @@ use skein_model::{AppId, MachineId, NodeNumber, RegionCode};
 use skein_routing::queue::MAX_REFUSALS_BY_FULL_MACHINES;
 
 use crate::reference::SlotState;
-use crate::schedule::{MS, Micros};
 
 /// A node never replaces another node's facts with older facts.
 pub fn facts_never_go_back(
@@ -42,22 +41,6 @@ pub fn ages_are_consistent(
     })?;
     ensure(!heard_all_along || age <= Duration::from_secs(5), NAME, || {
         format!("node {viewer} hears node {subject} all along, but its facts are {age:?} old")
-    })
-}
-
-/// After all faults are healed, a quorum of the voters follows a leader within `limit`. Both times are in
-/// microseconds.
-pub fn leader_elected_in_time(since_healing: Micros, limit: Micros) -> Verdict {
-    ensure(since_healing <= limit, "a leader within seconds of healing", || {
-        format!("no quorum follows a leader {} ms after healing", since_healing / MS)
-    })
-}
-
-/// While there are no faults, the cluster store keeps its leader. A node that was partitioned does not cause an
-/// election when it returns.
-pub fn leader_stays(before: (NodeNumber, u64), after: Option<(NodeNumber, u64)>) -> Verdict {
-    ensure(after == Some(before), "a healed cluster keeps its leader", || {
-        format!("node {} led in term {:x}, now it is {after:x?}", before.0, before.1)
     })
 }
 

@@ -4,12 +4,11 @@
 //! A seed always produces the same run ([`run::Plan`]): events are data ([`input`]), every random
 //! choice derives from the seed, and all iteration is ordered. After every event the [`invariants`] are
 //! checked, and a [`reference`](mod@reference) model confirms the cause of each failure. Models replace
-//! chitchat and openraft ([`gossip`], [`cluster_store`]), and [`fit`] compares these models with the real
-//! implementations.
+//! chitchat and openraft ([`gossip`], [`store`]), and [`fit`] compares the model of gossip with the real
+//! chitchat.
 
 pub mod async_bridge;
 pub mod chitchat_cluster;
-pub mod cluster_store;
 pub mod demand;
 pub mod detector;
 pub mod facts;
@@ -29,6 +28,7 @@ pub mod releases;
 pub mod request;
 pub mod run;
 pub mod schedule;
+pub mod store;
 pub mod world;
 
 pub use run::fuzz;

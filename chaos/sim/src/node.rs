@@ -12,9 +12,9 @@ use skein_cluster::configs::ConfigRetry;
 use skein_cluster::gossip::Membership;
 use skein_cluster::local::Upstream;
 use skein_cluster::publish::ClusterViewBuilder;
-use skein_cluster::{BoxFuture, LocalMachine, Members};
+use skein_cluster::{LocalMachine, Members};
 use skein_model::cluster_view::{Changes, ClusterView, fold};
-use skein_model::facts::{Facts, Outcome, Proposal};
+use skein_model::facts::Facts;
 use skein_model::key::NodeRecord;
 use skein_model::load::{LoadClass, Permit, Slots};
 use skein_model::machine::{Autostop, Concurrency, MachineConfig, MachineState, Port, Service};
@@ -25,12 +25,9 @@ use skein_routing::autostop::start::Starter;
 use skein_routing::budget::RetryBudget;
 use skein_routing::estimate::Estimates;
 use skein_routing::queue::Bounds;
-use skein_storage::cluster_store::{ClusterStore, ProposeError};
 use skein_testing as testing;
 use tokio::sync::watch;
-use ulid::Ulid;
 
-use crate::async_bridge::poll;
 use crate::demand::Demands;
 use crate::facts::ulid;
 use crate::gossip_cluster::node_record;
@@ -179,38 +176,35 @@ pub(crate) struct ConfigFetch {
     pub(crate) retry_at: Micros,
 }
 
-/// The result of a write through a node's cluster store.
-pub(crate) type Answer = Result<(Outcome, u64), ProposeError>;
-
 /// A running node's handles to gossip and to the cluster store. As in a real node, each task has its own
 /// receiver.
 pub(crate) struct NodeHandles {
     pub(crate) membership: Arc<dyn Membership>,
-    cluster_store: Arc<dyn ClusterStore>,
     /// Receives the members that are folded into the cluster view.
     members: watch::Receiver<Members>,
     facts: watch::Receiver<(u64, Arc<Facts>)>,
     /// Receives the cluster store's state, from which gossip takes its seeds.
     pub(crate) nodes: watch::Receiver<(u64, Arc<Facts>)>,
-    writes: Vec<(Ulid, BoxFuture<'static, Answer>)>,
 }
 
 impl std::fmt::Debug for NodeHandles {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("NodeHandles").field("writes", &self.writes.len()).finish_non_exhaustive()
+        f.debug_struct("NodeHandles").finish_non_exhaustive()
     }
 }
 
 impl NodeHandles {
     /// Returns the handles of a node that has just started.
-    pub(crate) fn new(membership: Arc<dyn Membership>, cluster_store: Arc<dyn ClusterStore>) -> Self {
+    pub(crate) fn new(
+        membership: Arc<dyn Membership>,
+        mut facts: watch::Receiver<(u64, Arc<Facts>)>,
+    ) -> Self {
         let members = membership.members();
-        let mut facts = cluster_store.watch();
-        let mut nodes = cluster_store.watch();
+        let mut nodes = facts.clone();
         // The values that exist at the start must be folded too.
         facts.mark_changed();
         nodes.mark_changed();
-        Self { membership, cluster_store, members, facts, nodes, writes: Vec::new() }
+        Self { membership, members, facts, nodes }
     }
 
     /// Whether there are changes to fold into the cluster view.
@@ -218,31 +212,6 @@ impl NodeHandles {
         // `has_changed` fails only when the sender is gone, and both senders outlive the node.
         self.members.has_changed().is_ok_and(|changed| changed)
             || self.facts.has_changed().is_ok_and(|changed| changed)
-    }
-
-    /// Submits a write to the cluster store.
-    pub(crate) fn submit(&mut self, proposal: Proposal) {
-        let request = proposal.request;
-        let cluster_store = Arc::clone(&self.cluster_store);
-        let mut write: BoxFuture<'static, Answer> =
-            Box::pin(async move { cluster_store.submit(proposal).await });
-        // The first poll submits the proposal. It cannot complete yet.
-        let first_poll = poll(write.as_mut());
-        debug_assert!(first_poll.is_none());
-        self.writes.push((request, write));
-    }
-
-    /// Removes and returns the writes that have ended.
-    pub(crate) fn take_answers(&mut self) -> Vec<(Ulid, Answer)> {
-        let mut ended = Vec::new();
-        self.writes.retain_mut(|(request, write)| match poll(write.as_mut()) {
-            Some(answer) => {
-                ended.push((*request, answer));
-                false
-            }
-            None => true,
-        });
-        ended
     }
 }
 

@@ -37,7 +37,6 @@ use skein_model::region::Regions;
 use skein_model::{ConfigHash, MachineId, NodeNumber, RegionCode};
 use skein_routing::queue::Bounds;
 
-use crate::cluster_store::{self, ClusterStoreReplicas};
 use crate::facts;
 use crate::gossip::Params;
 use crate::gossipers::Gossipers;
@@ -49,16 +48,12 @@ use crate::peers::{Clock, Peers};
 use crate::queue::BOUNDS;
 use crate::reference::Reference;
 use crate::schedule::{Micros, SECOND, Schedule};
+use crate::store::Store;
 
-/// The number of Raft voters in the cluster store.
-const VOTERS: usize = 3;
 /// The longest time that a request waits for a Machine to admit it.
 const ADMISSION_TIMEOUT: Micros = 20 * SECOND;
-/// After all faults are healed, the gossip views of all nodes must be equal within this time.
+/// After all faults are healed, the views of all nodes must be equal within this time.
 const CONVERGENCE_LIMIT: Micros = 3 * SECOND;
-/// After all faults are healed, a quorum of the voters must follow a leader within this time. The cluster store views of
-/// all nodes must then converge within [`CONVERGENCE_LIMIT`].
-const ELECTION_LIMIT: Micros = 5 * SECOND;
 
 /// The configuration of a run.
 #[derive(Debug, Clone, Copy)]
@@ -135,16 +130,6 @@ pub struct Counts {
 ///   must raise the new generation above the one that its peers remember.
 pub type IncidentCounts = BTreeMap<(&'static str, &'static str), u64>;
 
-/// The cluster store leader that a quorum of the voters follows after all faults are healed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct FollowedLeader {
-    node_and_term: (NodeNumber, u64),
-    /// The time since which a quorum of the voters has followed the leader.
-    since: Micros,
-    /// Set once every voter follows the leader. After that, the leader must not change.
-    by_all: bool,
-}
-
 /// The simulated cluster and the state of the run.
 pub struct World {
     seed: Seed,
@@ -157,7 +142,7 @@ pub struct World {
     node_regions: Vec<(NodeNumber, RegionCode)>,
     network: Network,
     gossip: Gossipers,
-    cluster_store: ClusterStoreReplicas,
+    store: Store,
     nodes: BTreeMap<NodeNumber, Node>,
     /// The events that wait for paused nodes to resume.
     events_for_paused_nodes: BTreeMap<NodeNumber, VecDeque<Event>>,
@@ -178,10 +163,6 @@ pub struct World {
     hints_sent: u64,
     /// The id of the last client request. Ids count up from 1.
     last_request_id: u64,
-    /// The time at which all faults were healed.
-    healed_at: Option<Micros>,
-    /// The cluster store leader that a quorum of the voters follows. Tracked only after all faults are healed.
-    followed_leader: Option<FollowedLeader>,
     counts: Counts,
     incidents: IncidentCounts,
     log: String,
@@ -206,9 +187,7 @@ impl World {
         network.add(node_regions.iter().copied());
         let numbers = node_regions.iter().map(|(number, _)| *number);
         let initial_commands = facts::initial_commands(&node_regions);
-        let raft_params = cluster_store::Params::default();
-        let cluster_store =
-            ClusterStoreReplicas::new(numbers, VOTERS, initial_commands, raft_params, seed.child("registry"));
+        let store = Store::new(numbers, initial_commands, seed.child("store"));
         let node = |(number, region): &(NodeNumber, RegionCode)| {
             let peers = Arc::new(Peers::new(*number, &node_regions, &regions, &clock));
             (*number, Node::new(*number, *region, setup.queue_limits, peers))
@@ -222,7 +201,7 @@ impl World {
             clock,
             regions,
             network,
-            cluster_store,
+            store,
             nodes,
             node_regions,
             events_for_paused_nodes: BTreeMap::new(),
@@ -234,8 +213,6 @@ impl World {
             last_autostop_or_admission_id: 0,
             hints_sent: 0,
             last_request_id: 0,
-            healed_at: None,
-            followed_leader: None,
             counts: Counts::default(),
             incidents: IncidentCounts::new(),
             log: String::new(),
@@ -256,11 +233,7 @@ impl World {
     /// Runs the simulation to its end or to the first violation. Returns the log, the totals, the incidents
     /// by cause, and the violation, if any.
     pub fn run(mut self) -> (String, Counts, IncidentCounts, Option<Violation>) {
-        let end = self.heal_scheduled_at()
-            + ELECTION_LIMIT
-            + 2 * CONVERGENCE_LIMIT
-            + ADMISSION_TIMEOUT
-            + 10 * SECOND;
+        let end = self.heal_scheduled_at() + 2 * CONVERGENCE_LIMIT + ADMISSION_TIMEOUT + 15 * SECOND;
         while self.violation.is_none() {
             let Some(event) = self.schedule.next(end) else { break };
             self.clock.set(self.schedule.now());
@@ -271,7 +244,7 @@ impl World {
                 None => {
                     let number = event.node();
                     self.dispatch(event);
-                    self.process_cluster_store_writes_and_gossip_changes(number);
+                    self.process_changes(number);
                 }
             }
         }

@@ -111,9 +111,9 @@ impl World {
         let request = Ulid(1_000_000 + index as u128);
         let command = facts::create_app(1 + u128::from(app), &format!("app-{app}"));
         let proposal = Proposal { request, now_ms: node.unix_ms(now), command };
-        if let Some(handles) = &mut node.handles {
-            handles.submit(proposal);
-        }
+        let mut later = Vec::new();
+        self.store.submit(now, through, proposal, &mut later);
+        self.put_store(later);
     }
 
     fn deploy(

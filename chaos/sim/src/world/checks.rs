@@ -4,14 +4,11 @@ use std::time::Duration;
 
 use skein_model::NodeNumber;
 
-use super::{CONVERGENCE_LIMIT, ELECTION_LIMIT, Event, FollowedLeader, World};
+use super::{Event, World};
 use crate::invariants;
 use crate::node::view;
 use crate::reference::LAG;
-use crate::schedule::{MS, Micros, SECOND, micros};
-
-/// The time between two checks for a leader.
-const LEADER_CHECK_INTERVAL: Micros = 50 * MS;
+use crate::schedule::{MS, SECOND, micros};
 
 impl World {
     pub(super) fn check_ages(&mut self, number: NodeNumber) {
@@ -41,49 +38,12 @@ impl World {
         }
     }
 
-    /// Checks the cluster store after healing. Waits until a quorum of the voters follows a leader, and compares
-    /// the views of all nodes [`CONVERGENCE_LIMIT`] later. A leader that all voters follow must stay. Until
-    /// all voters follow the leader, another voter can replace it, and the wait starts again.
-    pub(super) fn check_leader(&mut self) {
-        let now = self.now();
-        let healed = self.healed_at.unwrap_or(now);
-        let quorum = self.cluster_store.leader_of_quorum(now);
-        let all = self.cluster_store.leader_of_all(now);
-        let before = self.followed_leader.filter(|lead| quorum.is_none_or(|now| now == lead.node_and_term));
-        if let Some(lost) = self.followed_leader.filter(|lead| lead.by_all && before.is_none()) {
-            self.check(invariants::leader_stays(lost.node_and_term, quorum));
-        }
-        let lead = before.or(quorum.map(|node_and_term| FollowedLeader {
-            node_and_term,
-            since: now,
-            by_all: false,
-        }));
-        let lead = lead
-            .map(|lead| FollowedLeader { by_all: lead.by_all || all == Some(lead.node_and_term), ..lead });
-        if lead != self.followed_leader {
-            let followed =
-                lead.map(|lead| (lead.node_and_term.0, if lead.by_all { "all" } else { "a quorum" }));
-            followed
-                .into_iter()
-                .for_each(|(leader, of)| self.note(format_args!("{of} of the voters follow {leader}")));
-            self.followed_leader = lead;
-        }
-        match lead {
-            Some(lead) if now >= lead.since + CONVERGENCE_LIMIT => self.compare_views(true),
-            Some(_) => self.schedule.after(LEADER_CHECK_INTERVAL, Event::CheckLeader),
-            None => {
-                self.check(invariants::leader_elected_in_time(now - healed, ELECTION_LIMIT));
-                self.schedule.after(LEADER_CHECK_INTERVAL, Event::CheckLeader);
-            }
-        }
-    }
-
-    /// Compares the gossip views of all nodes with the true state, and with `apps` the cluster store views, too.
-    pub(super) fn compare_views(&mut self, apps: bool) {
+    /// Compares the views of all nodes with the true state.
+    pub(super) fn compare_views(&mut self) {
         let machines = self.nodes.values().flat_map(|node| node.machines.values());
         if machines.map(|machine| machine.since).max().is_some_and(|changed| changed + LAG > self.now()) {
             // Autostop or autostart changed a Machine recently, so the comparison is postponed.
-            self.schedule.after(LAG, if apps { Event::CheckLeader } else { Event::CompareViews });
+            self.schedule.after(LAG, Event::CompareViews);
             return;
         }
         let mut truth = invariants::View::default();
@@ -99,28 +59,20 @@ impl World {
             let machines = node.machines.values().map(|machine| (machine.id, claim(machine)));
             truth.nodes.insert(node.number, (true, node.is_draining(), machines.collect()));
         }
-        if apps {
-            let states = self.node_regions.iter().filter_map(|(number, _)| self.cluster_store.state(*number));
-            let state = states.max_by_key(|(applied, _)| *applied).map(|(_, state)| state);
-            for app in state.iter().flat_map(|state| state.apps()) {
-                let machines = self.nodes.values().flat_map(|node| {
-                    let mine = node.machines.values().filter(|machine| machine.app == app.id);
-                    mine.map(|machine| (machine.id, node.number))
-                });
-                let mut machines: Vec<_> = machines.collect();
-                machines.sort_unstable();
-                truth.apps.insert(app.id, machines);
-            }
+        let states = self.node_regions.iter().filter_map(|(number, _)| self.store.state(*number));
+        let state = states.max_by_key(|(applied, _)| *applied).map(|(_, state)| state);
+        for app in state.iter().flat_map(|state| state.apps()) {
+            let machines = self.nodes.values().flat_map(|node| {
+                let mine = node.machines.values().filter(|machine| machine.app == app.id);
+                mine.map(|machine| (machine.id, node.number))
+            });
+            let mut machines: Vec<_> = machines.collect();
+            machines.sort_unstable();
+            truth.apps.insert(app.id, machines);
         }
-        let views = self.nodes.values().map(|node| {
-            let mut view = view(&node.cluster_view, false);
-            if !apps {
-                view.apps.clear();
-            }
-            (node.number, view)
-        });
+        let views = self.nodes.values().map(|node| (node.number, view(&node.cluster_view, false)));
         let verdict = invariants::views_are_equal(&views.collect(), &truth);
-        self.note(format_args!("views are compared{}", if apps { ", the cluster store's too" } else { "" }));
+        self.note(format_args!("views are compared"));
         self.check(verdict);
     }
 }

@@ -1,15 +1,12 @@
-//! Handles one event, and the calls to gossip and the cluster store that result from it.
+//! Handles one event, and the changes in gossip and the cluster store that result from it.
 
 use std::sync::Arc;
 
 use skein_model::NodeNumber;
-use skein_model::suspicion::Proximity as _;
 
-use super::{Event, Packet, World};
+use super::{Event, World};
 use crate::input::Reply;
-use crate::peers::PROBE_INTERVAL;
-use crate::schedule::SECOND;
-use crate::{cluster_store, gossipers};
+use crate::{gossipers, store};
 
 impl World {
     pub(super) fn dispatch(&mut self, event: Event) {
@@ -32,13 +29,14 @@ impl World {
                 self.gossip.handle(self.schedule.now(), event, &mut self.network, &mut later);
                 self.put_gossip(later);
             }
-            Event::ClusterStore(event) => {
-                if let cluster_store::Event::Arrive { from, to, .. } = &event {
-                    self.record_heard(*to, *from);
-                }
+            Event::Store(event) => {
+                let number = event.node();
                 let mut later = Vec::new();
-                self.cluster_store.handle(self.schedule.now(), event, &mut self.network, &mut later);
-                self.put_cluster_store(later);
+                let ended = self.store.handle(self.schedule.now(), event, &mut self.network, &mut later);
+                self.put_store(later);
+                if let Some((request, answer)) = ended {
+                    self.note(format_args!("store at {number}: write {} is {answer:?}", request.0));
+                }
             }
             Event::Packet { from, to, packet } => {
                 if self.nodes.get(&to).is_some_and(|node| node.incarnation.is_some()) {
@@ -55,7 +53,6 @@ impl World {
             Event::Probe(number, incarnation) if self.is_current(number, incarnation) => {
                 self.check_ages(number);
                 self.probe(number, incarnation);
-                self.update_candidacy(number);
             }
             Event::Served(number, incarnation, work) if self.is_current(number, incarnation) => {
                 self.on_served(number, work)
@@ -103,8 +100,7 @@ impl World {
             | Event::StopTimeout(..)
             | Event::Resume(..) => {}
             Event::HealAll => self.heal_all(),
-            Event::CompareViews => self.compare_views(false),
-            Event::CheckLeader => self.check_leader(),
+            Event::CompareViews => self.compare_views(),
         }
     }
 
@@ -119,54 +115,31 @@ impl World {
         self.fail_stale_attempts(number, from);
     }
 
-    /// Updates whether a voter may start an election. Runs as often as the probes.
-    fn update_candidacy(&mut self, number: NodeNumber) {
-        let now = self.now();
-        let voters = self.cluster_store.voters().clone();
-        let Some(node) = self.nodes.get(&number).filter(|_| voters.contains(&number)) else { return };
-        let reached = voters.iter().filter(|voter| !node.peers.suspect(**voter)).count();
-        self.cluster_store.update_candidacy(number, reached);
-        // The backhaul also probes peers that are not in use, about once a second.
-        if (now / PROBE_INTERVAL).is_multiple_of(SECOND / PROBE_INTERVAL) {
-            for voter in voters.into_iter().filter(|voter| *voter != number) {
-                self.send(number, voter, Packet::Ping(now), 0);
-            }
-        }
-    }
-
     pub(super) fn put_gossip(&mut self, later: gossipers::FutureEvents) {
         for (at, event) in later {
             self.schedule.at(at, Event::Gossip(event));
         }
     }
 
-    pub(super) fn put_cluster_store(&mut self, later: cluster_store::FutureEvents) {
+    pub(super) fn put_store(&mut self, later: store::FutureEvents) {
         for (at, event) in later {
-            self.schedule.at(at, Event::ClusterStore(event));
+            self.schedule.at(at, Event::Store(event));
         }
     }
 
-    /// Handles the calls to gossip and the cluster store that the event at `number` made.
-    pub(super) fn process_cluster_store_writes_and_gossip_changes(&mut self, number: Option<NodeNumber>) {
+    /// Handles the changes in gossip and the cluster store that the event at `number` made.
+    pub(super) fn process_changes(&mut self, number: Option<NodeNumber>) {
         let now = self.now();
-        let mut later = Vec::new();
-        let mut moved = self.cluster_store.process_cluster_store_writes_and_gossip_changes(
-            now,
-            &mut self.network,
-            &mut later,
-        );
-        self.put_cluster_store(later);
-        moved.extend(number);
-        for number in moved {
+        if let Some(number) = number {
             self.apply_news(number);
         }
         let mut later = Vec::new();
-        self.gossip.process_cluster_store_writes_and_gossip_changes(now, &mut later);
+        self.gossip.process_changes(now, &mut later);
         self.put_gossip(later);
     }
 
-    /// Applies news from gossip and the cluster store at a node: updates the seeds of gossip, schedules a fold,
-    /// and logs the writes that have ended.
+    /// Applies news from gossip and the cluster store at a node: updates the seeds of gossip, and schedules
+    /// a fold.
     pub(super) fn apply_news(&mut self, number: NodeNumber) {
         let now = self.now();
         let Some(node) = self.nodes.get_mut(&number) else { return };
@@ -177,13 +150,8 @@ impl World {
             handles.membership.set_seeds(others.collect());
             state.apps().for_each(|app| self.reference.add_app(now, app.id));
         }
-        let news = handles.has_changes();
-        let answers = handles.take_answers();
-        if news {
+        if handles.has_changes() {
             self.fold_soon(number);
-        }
-        for (request, answer) in answers {
-            self.note(format_args!("cluster store at {number}: write {} is {answer:?}", request.0));
         }
     }
 }

@@ -12,7 +12,7 @@ use skein_routing::autostop::start::Demand;
 use crate::demand::DemandKey;
 use crate::request::WakeReason;
 use crate::schedule::Micros;
-use crate::{cluster_store, gossipers};
+use crate::{gossipers, store};
 
 /// A packet between two nodes, except those of gossip and the cluster store.
 #[derive(Debug, Clone)]
@@ -123,7 +123,7 @@ pub(super) enum Event {
         takes: Micros,
     },
     Gossip(gossipers::Event),
-    ClusterStore(cluster_store::Event),
+    Store(store::Event),
     Packet {
         from: NodeNumber,
         to: NodeNumber,
@@ -160,9 +160,8 @@ pub(super) enum Event {
     /// The timeout of a request.
     Late(NodeNumber, u64, u64),
     HealAll,
-    /// Checks that all gossip views are equal.
+    /// Checks that all views are equal.
     CompareViews,
-    CheckLeader,
 }
 
 impl Packet {
@@ -192,9 +191,9 @@ impl Event {
     /// Returns the node that must not be paused when the event is handled.
     pub(super) fn node(&self) -> Option<NodeNumber> {
         match self {
-            Self::Input(_) | Self::HealAll | Self::CompareViews | Self::CheckLeader => None,
+            Self::Input(_) | Self::HealAll | Self::CompareViews => None,
             Self::Gossip(event) => Some(event.node()),
-            Self::ClusterStore(event) => Some(event.node()),
+            Self::Store(event) => Some(event.node()),
             Self::ClientRequest { edge, .. } => Some(*edge),
             Self::Packet { to, .. } => Some(*to),
             Self::Resend { from, .. } => Some(*from),

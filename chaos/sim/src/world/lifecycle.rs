@@ -7,7 +7,6 @@ use std::sync::atomic::Ordering;
 use skein_cluster::gossip::Membership;
 use skein_model::fault::LinkRule;
 use skein_model::{MachineId, NodeNumber};
-use skein_storage::cluster_store::ClusterStore;
 
 use super::{CONVERGENCE_LIMIT, Event, World};
 use crate::node::NodeHandles;
@@ -30,19 +29,16 @@ impl World {
         // generations apart.
         let generation = node.unix_ms(now) * 1_000 + incarnation % 1_000;
         let mut gossips = Vec::new();
-        let mut votes = Vec::new();
+        let mut fetches = Vec::new();
         let membership: Arc<dyn Membership> =
             Arc::new(self.gossip.start(now, number, generation, rng, &mut gossips));
-        let Some(handle) = self.cluster_store.start(now, number, &mut self.network, &mut votes) else {
-            return;
-        };
-        let cluster_store: Arc<dyn ClusterStore> = Arc::new(handle);
-        node.handles = Some(NodeHandles::new(membership, cluster_store));
+        let Some(facts) = self.store.start(now, number, &mut fetches) else { return };
+        node.handles = Some(NodeHandles::new(membership, facts));
         node.announce_machines();
         node.announce_node();
         self.put_gossip(gossips);
-        self.put_cluster_store(votes);
-        self.process_cluster_store_writes_and_gossip_changes(Some(number));
+        self.put_store(fetches);
+        self.process_changes(Some(number));
         // Like a real node, it folds the state on its disk before it accepts requests.
         self.fold(number);
         self.schedule.after(PROBE_INTERVAL, Event::Probe(number, incarnation));
@@ -71,7 +67,7 @@ impl World {
         machines.iter().for_each(|machine| self.reference.forget_reservations(*machine));
         served.into_iter().for_each(|machine| self.reference.record_request_end(now, machine));
         self.gossip.kill(number);
-        self.cluster_store.kill(number);
+        self.store.kill(number);
         self.events_for_paused_nodes.remove(&number);
         self.unfolded_machine_configs.remove(&number);
         self.gossip_confirmed_at.retain(|(viewer, _), _| *viewer != number);
@@ -88,7 +84,6 @@ impl World {
     /// Heals all faults. From now on the views of all nodes must become equal.
     pub(super) fn heal_all(&mut self) {
         self.note(format_args!("all is healed"));
-        self.healed_at = Some(self.now());
         self.heal();
         for (number, _) in self.node_regions.clone() {
             self.pause(number, false);
@@ -97,7 +92,6 @@ impl World {
         }
         self.update_fault_state();
         self.schedule.after(CONVERGENCE_LIMIT, Event::CompareViews);
-        self.schedule.after(0, Event::CheckLeader);
     }
 
     /// Reports to the reference model whether there is any fault.
@@ -139,6 +133,7 @@ impl World {
             return;
         }
         node.resumed = now;
+        self.store.set_paused(number, on);
         let draining = node.is_draining();
         self.reference.set_node(now, number, NodeStatus { runs: true, answers: !on, draining });
         if !on {
