@@ -132,7 +132,7 @@ planted-apply:
         git apply --check "$patch" || { echo "$patch has to be written anew" >&2; exit 1; }
     done
 
-# The simulator's models beside the real chitchat and openraft; takes some minutes.
+# The simulator's model of gossip beside the real chitchat; takes some minutes.
 sim-fit *args:
     cargo run --release --locked --quiet -p skein-sim -- fit "$@"
 
