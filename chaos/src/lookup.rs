@@ -28,9 +28,7 @@ pub(crate) async fn leader(testbed: &Testbed) -> Result<String, ChaosError> {
     for api in nodes.iter().filter_map(NodeView::api) {
         // A node that does not answer has no vote.
         let Ok(seen) = testbed.client(api, CALL_TIMEOUT).nodes().await else { continue };
-        if let Some(leader) =
-            seen.into_iter().find(|node| node.registry == "leader" && running(&node.name))
-        {
+        if let Some(leader) = seen.into_iter().find(|node| node.registry == "leader" && running(&node.name)) {
             *votes.entry(leader.name).or_default() += 1;
         }
     }

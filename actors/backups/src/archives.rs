@@ -13,6 +13,7 @@ use bytes::Bytes;
 use folder_tree::{Disk, IdShift, unfinished_name};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use skein_api_types::backups::BACKUP_TIMEOUT;
+use skein_cluster::BoxFuture;
 use skein_cluster::bulk::{PART_BYTES, Parts};
 use skein_entropy as entropy;
 use skein_machine::VolumeCopy;
@@ -74,39 +75,43 @@ impl Backups {
     }
 
     /// Fills the directory of a new volume of this node with files of another node.
-    pub async fn copy_from(
-        &self,
+    pub fn copy_from<'a>(
+        &'a self,
         node: NodeNumber,
         original: Original,
-        to: &Volume,
-    ) -> Result<VolumeCopy, BackupError> {
-        let ahead = self.ahead_of(&to.id);
-        let request = match original {
-            Original::Volume(original) if tokio::fs::try_exists(&ahead).await? => {
-                Request::PackRest(Transfer { original, copy: to.id.clone() })
-            }
-            Original::Volume(_) | Original::Snapshot(..) => Request::Pack(original),
-        };
-        let copying = async {
-            let archive = self.pack_at(node, request).await?;
-            let copy = self.unpack(archive, to).await;
-            self.discard(archive).await;
+        to: &'a Volume,
+    ) -> BoxFuture<'a, Result<VolumeCopy, BackupError>> {
+        Box::pin(async move {
+            let ahead = self.ahead_of(&to.id);
+            let request = match original {
+                Original::Volume(original) if tokio::fs::try_exists(&ahead).await? => {
+                    Request::PackRest(Transfer { original, copy: to.id.clone() })
+                }
+                Original::Volume(_) | Original::Snapshot(..) => Request::Pack(original),
+            };
+            let copying = async {
+                let archive = self.pack_at(node, request).await?;
+                let copy = self.unpack(archive, to).await;
+                self.discard(archive).await;
+                copy
+            };
+            let copy = copying.await;
+            remove(ahead).await?;
             copy
-        };
-        let copy = copying.await;
-        remove(ahead).await?;
-        copy
+        })
     }
 
     /// Sends the files of a volume to `node` while they are in use, so that [`Self::copy_from`] needs only the changes.
-    pub async fn send_ahead(
-        &self,
-        original: &VolumeId,
-        copy: &VolumeId,
+    pub fn send_ahead<'a>(
+        &'a self,
+        original: &'a VolumeId,
+        copy: &'a VolumeId,
         node: NodeNumber,
-    ) -> Result<(), BackupError> {
-        let transfer = Transfer { original: original.clone(), copy: copy.clone() };
-        self.ask(node, Request::FetchAhead(transfer)).await.map(drop)
+    ) -> BoxFuture<'a, Result<(), BackupError>> {
+        Box::pin(async move {
+            let transfer = Transfer { original: original.clone(), copy: copy.clone() };
+            self.ask(node, Request::FetchAhead(transfer)).await.map(drop)
+        })
     }
 
     pub(crate) async fn fetch_ahead(&self, transfer: Transfer) -> Result<(), BackupError> {

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use skein_api_types::backups::BackupJson;
 use skein_clock as clock;
+use skein_cluster::BoxFuture;
 use skein_events::EventKind;
 use skein_model::facts::{BackupPlan, Command, DISKS_LEVEL, Facts, Volume};
 use skein_model::{NodeNumber, codec};
@@ -46,8 +47,8 @@ struct Draft<'a> {
 
 impl Backups {
     /// Makes a backup, removes old ones, and records the result in the cluster store.
-    pub async fn create(&self) -> Result<BackupJson, BackupError> {
-        self.create_on(BackupTrigger::Request).await.map(|summary| summary.backup)
+    pub fn create(&self) -> BoxFuture<'_, Result<BackupJson, BackupError>> {
+        Box::pin(async move { self.create_on(BackupTrigger::Request).await.map(|summary| summary.backup) })
     }
 
     pub(crate) async fn create_on(&self, trigger: BackupTrigger) -> Result<Summary, BackupError> {

@@ -9,10 +9,10 @@ use folder_tree::SentAhead;
 use serde::{Deserialize, Serialize};
 use skein_api_types::backups::{BackupJson, BackupPlanJson, BackupStore, NamedVolumeJson, SetBackupPlan};
 use skein_clock as clock;
-use skein_cluster::ClusterViewReader;
 use skein_cluster::backhaul::Backhaul;
 use skein_cluster::identity::DataKey;
 use skein_cluster::sealed::BACKUP_CONTEXT;
+use skein_cluster::{BoxFuture, ClusterViewReader};
 use skein_images::Images;
 use skein_locks::Locks;
 use skein_machine::Machines;
@@ -162,51 +162,53 @@ impl Backups {
     }
 
     /// Changes the plan. A new store is tried first; a directory is one of this node.
-    pub async fn set_plan(&self, change: SetBackupPlan) -> Result<(), BackupError> {
-        let invalid = |text: &str| BackupError::Invalid(text.to_owned());
-        let (before, known) = self.facts().backup_plan().map(|_| self.destination()).transpose()?.unzip();
-        let key = change
-            .public_key
-            .as_deref()
-            .map(str::parse)
-            .transpose()?
-            .or(known.as_ref().map(|known| known.key));
-        let key: PublicKey = key.ok_or_else(|| invalid("the first plan needs a public_key"))?;
-        if change.keep == Some(0) {
-            return Err(invalid("at least one backup has to be kept"));
-        }
-        let mut node = before.as_ref().and_then(|before| before.node);
-        if let Some(settings) = &change.store {
-            self.try_store(settings, key).await?;
-            node = settings.is_directory().then_some(self.config.node);
-        }
-        // A new store or key has no backup yet. New credentials, which may come every hour, must not put off the next.
-        let is_same = known.as_ref().is_some_and(|known| {
-            let store = change.store.as_ref().unwrap_or(&known.store);
-            (known.key, &known.store.location, &known.store.endpoint)
-                == (key, &store.location, &store.endpoint)
-        });
-        let history = before.as_ref().filter(|before| is_same && before.node == node);
-        let store = change.store.or(known.map(|known| known.store));
-        let store = store.ok_or_else(|| invalid("name a store for the backups, with --to"))?;
-        let plan = BackupPlan {
-            location: store.location.clone(),
-            sealed: self
-                .config
-                .data_key
-                .seal(BACKUP_CONTEXT, &serde_json::to_vec(&Destination { store, key })?),
-            node,
-            interval_ms: match change.every_seconds {
-                Some(seconds) => Some(seconds.saturating_mul(1_000)).filter(|ms| *ms > 0),
-                None => before.as_ref().map_or(Some(DEFAULT_INTERVAL_MS), |before| before.interval_ms),
-            },
-            keep: change.keep.or(before.as_ref().map(|before| before.keep)).unwrap_or(DEFAULT_KEEP),
-            since_ms: history.map_or_else(clock::unix_ms, |before| before.since_ms),
-            complete_ms: history.and_then(|before| before.complete_ms),
-            failure: history.and_then(|before| before.failure.clone()),
-        };
-        self.config.cluster_store.propose(Command::PutBackupPlan { plan }).await?;
-        Ok(())
+    pub fn set_plan(&self, change: SetBackupPlan) -> BoxFuture<'_, Result<(), BackupError>> {
+        Box::pin(async move {
+            let invalid = |text: &str| BackupError::Invalid(text.to_owned());
+            let (before, known) = self.facts().backup_plan().map(|_| self.destination()).transpose()?.unzip();
+            let key = change
+                .public_key
+                .as_deref()
+                .map(str::parse)
+                .transpose()?
+                .or(known.as_ref().map(|known| known.key));
+            let key: PublicKey = key.ok_or_else(|| invalid("the first plan needs a public_key"))?;
+            if change.keep == Some(0) {
+                return Err(invalid("at least one backup has to be kept"));
+            }
+            let mut node = before.as_ref().and_then(|before| before.node);
+            if let Some(settings) = &change.store {
+                self.try_store(settings, key).await?;
+                node = settings.is_directory().then_some(self.config.node);
+            }
+            // A new store or key has no backup yet. New credentials, which may come every hour, must not put off the next.
+            let is_same = known.as_ref().is_some_and(|known| {
+                let store = change.store.as_ref().unwrap_or(&known.store);
+                (known.key, &known.store.location, &known.store.endpoint)
+                    == (key, &store.location, &store.endpoint)
+            });
+            let history = before.as_ref().filter(|before| is_same && before.node == node);
+            let store = change.store.or(known.map(|known| known.store));
+            let store = store.ok_or_else(|| invalid("name a store for the backups, with --to"))?;
+            let plan = BackupPlan {
+                location: store.location.clone(),
+                sealed: self
+                    .config
+                    .data_key
+                    .seal(BACKUP_CONTEXT, &serde_json::to_vec(&Destination { store, key })?),
+                node,
+                interval_ms: match change.every_seconds {
+                    Some(seconds) => Some(seconds.saturating_mul(1_000)).filter(|ms| *ms > 0),
+                    None => before.as_ref().map_or(Some(DEFAULT_INTERVAL_MS), |before| before.interval_ms),
+                },
+                keep: change.keep.or(before.as_ref().map(|before| before.keep)).unwrap_or(DEFAULT_KEEP),
+                since_ms: history.map_or_else(clock::unix_ms, |before| before.since_ms),
+                complete_ms: history.and_then(|before| before.complete_ms),
+                failure: history.and_then(|before| before.failure.clone()),
+            };
+            self.config.cluster_store.propose(Command::PutBackupPlan { plan }).await?;
+            Ok(())
+        })
     }
 
     async fn try_store(&self, settings: &BackupStore, key: PublicKey) -> Result<(), BackupError> {
@@ -224,13 +226,15 @@ impl Backups {
     }
 
     /// The backups in a store, by default that of the plan. The oldest comes first.
-    pub async fn list(&self, store: Option<BackupStore>) -> Result<Vec<BackupJson>, BackupError> {
-        Ok(self
-            .store_or_own(store, RetryLimit::Seconds)?
-            .summaries()
-            .await?
-            .into_iter()
-            .map(|summary| summary.backup)
-            .collect())
+    pub fn list(&self, store: Option<BackupStore>) -> BoxFuture<'_, Result<Vec<BackupJson>, BackupError>> {
+        Box::pin(async move {
+            Ok(self
+                .store_or_own(store, RetryLimit::Seconds)?
+                .summaries()
+                .await?
+                .into_iter()
+                .map(|summary| summary.backup)
+                .collect())
+        })
     }
 }

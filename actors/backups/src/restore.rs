@@ -6,6 +6,7 @@ mod search;
 
 use futures_util::TryStreamExt as _;
 use skein_api_types::backups::{RestoreBackup, RestoredJson};
+use skein_cluster::BoxFuture;
 use skein_model::facts::{App, Command, Image, Volume};
 use skein_model::image::Digest;
 use skein_model::{OrgId, VolumeId};
@@ -17,12 +18,14 @@ use crate::opened::Opened;
 use crate::requests::{Repositories, Request};
 
 impl Backups {
-    pub async fn restore(&self, request: RestoreBackup) -> Result<RestoredJson, BackupError> {
-        if request.is_partial() {
-            self.restore_volumes(request).await
-        } else {
-            self.restore_cluster(request).await
-        }
+    pub fn restore(&self, request: RestoreBackup) -> BoxFuture<'_, Result<RestoredJson, BackupError>> {
+        Box::pin(async move {
+            if request.is_partial() {
+                self.restore_volumes(request).await
+            } else {
+                self.restore_cluster(request).await
+            }
+        })
     }
 
     /// Lets the node of `volume` add it, with the files of the copy of an original.

@@ -9,6 +9,7 @@ use hickory_resolver::net::runtime::TokioRuntimeProvider;
 use hickory_resolver::net::{DnsError, NetError};
 use hickory_resolver::proto::rr::{RData, Record, RecordType};
 use hickory_resolver::{ResolverBuilder, TokioResolver};
+use skein_cluster::BoxFuture;
 use skein_model::HostName;
 use skein_model::domain::Records;
 
@@ -65,34 +66,36 @@ impl Resolver {
     }
 
     /// Looks up all records of a host name that are needed to check and certify it.
-    pub async fn records(&self, host: &HostName) -> Records {
-        let bare = host.as_str().trim_start_matches("*.");
-        let challenge = format!("_acme-challenge.{bare}");
-        let owner = format!("_fly-ownership.{bare}");
-        let (a, aaaa, delegation, ownership, soa) = tokio::join!(
-            self.look_up(host.as_str(), RecordType::A),
-            self.look_up(host.as_str(), RecordType::AAAA),
-            self.look_up(&challenge, RecordType::CNAME),
-            self.look_up(&owner, RecordType::TXT),
-            self.soa(bare),
-        );
-        let mut records = Records { soa, ..Records::default() };
-        let answers = [a, aaaa, delegation, ownership].map(|answer| {
-            answer.unwrap_or_else(|error| {
-                records.unanswered.get_or_insert(error);
-                vec![]
-            })
-        });
-        let [a, aaaa, delegation, ownership] = &answers;
-        records.addresses = a.iter().chain(aaaa).filter_map(address).collect();
-        for alias in a.iter().chain(aaaa).filter_map(alias) {
-            if !records.cname.contains(&alias) {
-                records.cname.push(alias);
+    pub fn records<'a>(&'a self, host: &'a HostName) -> BoxFuture<'a, Records> {
+        Box::pin(async move {
+            let bare = host.as_str().trim_start_matches("*.");
+            let challenge = format!("_acme-challenge.{bare}");
+            let owner = format!("_fly-ownership.{bare}");
+            let (a, aaaa, delegation, ownership, soa) = tokio::join!(
+                self.look_up(host.as_str(), RecordType::A),
+                self.look_up(host.as_str(), RecordType::AAAA),
+                self.look_up(&challenge, RecordType::CNAME),
+                self.look_up(&owner, RecordType::TXT),
+                self.soa(bare),
+            );
+            let mut records = Records { soa, ..Records::default() };
+            let answers = [a, aaaa, delegation, ownership].map(|answer| {
+                answer.unwrap_or_else(|error| {
+                    records.unanswered.get_or_insert(error);
+                    vec![]
+                })
+            });
+            let [a, aaaa, delegation, ownership] = &answers;
+            records.addresses = a.iter().chain(aaaa).filter_map(address).collect();
+            for alias in a.iter().chain(aaaa).filter_map(alias) {
+                if !records.cname.contains(&alias) {
+                    records.cname.push(alias);
+                }
             }
-        }
-        records.acme_challenge = delegation.iter().find_map(alias);
-        records.ownership = ownership.iter().filter_map(text).collect();
-        records
+            records.acme_challenge = delegation.iter().find_map(alias);
+            records.ownership = ownership.iter().filter_map(text).collect();
+            records
+        })
     }
 
     async fn look_up(&self, name: &str, kind: RecordType) -> Result<Vec<Record>, String> {

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
+use skein_cluster::BoxFuture;
 use skein_model::build::Build;
 use skein_model::facts::Image;
 use skein_model::image::Digest;
@@ -37,34 +38,41 @@ impl Images {
     }
 
     /// The nodes that can't run an image.
-    pub async fn unfit_nodes(&self, image: &Image) -> Result<BTreeSet<NodeNumber>, ImageError> {
-        let mut unfit = BTreeSet::new();
-        for (node, architecture) in self.architectures_of_nodes() {
-            if !self.fits(image, architecture).await? {
-                unfit.insert(node);
+    pub fn unfit_nodes<'a>(
+        &'a self,
+        image: &'a Image,
+    ) -> BoxFuture<'a, Result<BTreeSet<NodeNumber>, ImageError>> {
+        Box::pin(async move {
+            let mut unfit = BTreeSet::new();
+            for (node, architecture) in self.architectures_of_nodes() {
+                if !self.fits(image, architecture).await? {
+                    unfit.insert(node);
+                }
             }
-        }
-        Ok(unfit)
+            Ok(unfit)
+        })
     }
 
     /// The images of an app that each node can't run, in a cluster of several architectures. An image whose manifest
     /// no node provides is left out, since no Machine can start with it anywhere.
-    pub async fn foreign_images(&self, app: AppId) -> BTreeMap<NodeNumber, BTreeSet<Digest>> {
-        let mut foreign: BTreeMap<NodeNumber, BTreeSet<Digest>> = BTreeMap::new();
-        if self.other_architectures().is_empty() {
-            return foreign;
-        }
-        let mut images: Vec<Arc<Image>> = self.facts().images_of(app).cloned().collect();
-        images.sort_by_key(|image| std::cmp::Reverse(image.used_ms));
-        let deadline = Instant::now() + READ_TIMEOUT;
-        for image in images {
-            if let Ok(Ok(nodes)) = timeout_at(deadline, self.unfit_nodes(&image)).await {
-                for node in nodes {
-                    foreign.entry(node).or_default().insert(image.digest);
+    pub fn foreign_images(&self, app: AppId) -> BoxFuture<'_, BTreeMap<NodeNumber, BTreeSet<Digest>>> {
+        Box::pin(async move {
+            let mut foreign: BTreeMap<NodeNumber, BTreeSet<Digest>> = BTreeMap::new();
+            if self.other_architectures().is_empty() {
+                return foreign;
+            }
+            let mut images: Vec<Arc<Image>> = self.facts().images_of(app).cloned().collect();
+            images.sort_by_key(|image| std::cmp::Reverse(image.used_ms));
+            let deadline = Instant::now() + READ_TIMEOUT;
+            for image in images {
+                if let Ok(Ok(nodes)) = timeout_at(deadline, self.unfit_nodes(&image)).await {
+                    for node in nodes {
+                        foreign.entry(node).or_default().insert(image.digest);
+                    }
                 }
             }
-        }
-        foreign
+            foreign
+        })
     }
 
     async fn fits(&self, image: &Image, architecture: String) -> Result<bool, ImageError> {

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use folder_tree::{IdShift, Owner};
+use skein_cluster::BoxFuture;
 use skein_events::EventKind;
 use skein_model::facts::{Command, DISKS_LEVEL, Image};
 use skein_model::image::{Blob, Digest, PinnedImage};
@@ -58,38 +59,49 @@ impl Images {
 
     /// Chooses the manifest for this node from an image of the organization, and makes it one of the app: it must
     /// outlast the app from which it came.
-    pub async fn pin(&self, app: AppId, image: Arc<Image>) -> Result<PinnedImage, ImageError> {
-        let image = match Manifest::parse(&self.manifest(&image).await?)? {
-            (Manifest::Index(parts), _) => {
-                self.image(image.app, manifest::choose(&parts, own_architecture())?.digest)?
-            }
-            (Manifest::Image { .. }, _) => image,
-        };
-        let (process, _) = self.read(&image).await?;
-        self.add_to_app(app, &image).await?;
-        Ok(PinnedImage {
-            digest: image.digest,
-            is_directory: process.is_directory(),
-            stop_signal: process.stop_signal,
+    pub fn pin(&self, app: AppId, image: Arc<Image>) -> BoxFuture<'_, Result<PinnedImage, ImageError>> {
+        Box::pin(async move {
+            let image = match Manifest::parse(&self.manifest(&image).await?)? {
+                (Manifest::Index(parts), _) => {
+                    self.image(image.app, manifest::choose(&parts, own_architecture())?.digest)?
+                }
+                (Manifest::Image { .. }, _) => image,
+            };
+            let (process, _) = self.read(&image).await?;
+            self.add_to_app(app, &image).await?;
+            Ok(PinnedImage {
+                digest: image.digest,
+                is_directory: process.is_directory(),
+                stop_signal: process.stop_signal,
+            })
         })
     }
 
     /// As [`Self::pin`], for a release whose Machines may be on any node. Each node chooses its own part of an index.
-    pub async fn pin_for_cluster(&self, app: AppId, image: Arc<Image>) -> Result<PinnedImage, ImageError> {
-        let unfit =
-            if self.other_architectures().is_empty() { None } else { Some(self.unfit_nodes(&image).await?) };
-        let is_for_others = unfit.is_some_and(|unfit| {
-            let fits_any = self.facts().nodes().any(|node| !unfit.contains(&node.number));
-            fits_any && (!image.parts.is_empty() || unfit.contains(&self.0.config.node))
-        });
-        if !is_for_others {
-            return self.pin(app, image).await;
-        }
-        for part in &image.parts {
-            self.add_to_app(app, &*self.image(image.app, *part)?).await?;
-        }
-        self.add_to_app(app, &image).await?;
-        Ok(PinnedImage { digest: image.digest, is_directory: false, stop_signal: None })
+    pub fn pin_for_cluster(
+        &self,
+        app: AppId,
+        image: Arc<Image>,
+    ) -> BoxFuture<'_, Result<PinnedImage, ImageError>> {
+        Box::pin(async move {
+            let unfit = if self.other_architectures().is_empty() {
+                None
+            } else {
+                Some(self.unfit_nodes(&image).await?)
+            };
+            let is_for_others = unfit.is_some_and(|unfit| {
+                let fits_any = self.facts().nodes().any(|node| !unfit.contains(&node.number));
+                fits_any && (!image.parts.is_empty() || unfit.contains(&self.0.config.node))
+            });
+            if !is_for_others {
+                return self.pin(app, image).await;
+            }
+            for part in &image.parts {
+                self.add_to_app(app, &*self.image(image.app, *part)?).await?;
+            }
+            self.add_to_app(app, &image).await?;
+            Ok(PinnedImage { digest: image.digest, is_directory: false, stop_signal: None })
+        })
     }
 
     async fn add_to_app(&self, app: AppId, image: &Image) -> Result<(), ImageError> {

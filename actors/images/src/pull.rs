@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use skein_cluster::BoxFuture;
 use skein_events::EventKind;
 use skein_model::facts::{Command, Image};
 use skein_model::image::{Blob, Digest, PullProgress};
@@ -86,11 +87,13 @@ impl Images {
     }
 
     /// The pull that is under way for an app.
-    pub async fn pull_progress(&self, app: AppId) -> Result<Option<PullProgress>, ImageError> {
-        match self.pullers().first() {
-            Some(node) => self.ask(*node, ImageQuery::<()>::Progress(app), PROGRESS_TIMEOUT).await?,
-            None => Ok(self.progress(app)),
-        }
+    pub fn pull_progress(&self, app: AppId) -> BoxFuture<'_, Result<Option<PullProgress>, ImageError>> {
+        Box::pin(async move {
+            match self.pullers().first() {
+                Some(node) => self.ask(*node, ImageQuery::<()>::Progress(app), PROGRESS_TIMEOUT).await?,
+                None => Ok(self.progress(app)),
+            }
+        })
     }
 
     /// The nodes that are asked to pull before this one, in their order.
@@ -141,7 +144,10 @@ impl Images {
                     ..Image::clone(&image)
                 };
                 let digest = image.digest;
-                return Ok((digest, self.0.config.cluster_store.propose(Command::PutImage { image }).await?.1));
+                return Ok((
+                    digest,
+                    self.0.config.cluster_store.propose(Command::PutImage { image }).await?.1,
+                ));
             }
         };
         let lock = self.0.pull_locks.lock(org).await;

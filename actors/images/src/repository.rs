@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
+use skein_cluster::BoxFuture;
 use skein_entropy as entropy;
 use skein_model::facts::{Command, Image};
 use skein_model::image::{Blob, Digest};
@@ -31,9 +32,11 @@ impl Images {
     }
 
     /// The file of a blob of [`Self::find_blob`]. It is fetched if this node lacks it.
-    pub async fn blob_file(&self, app: AppId, blob: Blob) -> Result<PathBuf, ImageError> {
-        self.fetch((app, blob.digest), &[blob], None).await?;
-        Ok(self.0.store.path(blob.digest))
+    pub fn blob_file(&self, app: AppId, blob: Blob) -> BoxFuture<'_, Result<PathBuf, ImageError>> {
+        Box::pin(async move {
+            self.fetch((app, blob.digest), &[blob], None).await?;
+            Ok(self.0.store.path(blob.digest))
+        })
     }
 
     /// Begins to store a blob from a backup; `None` if this node has it, which `org` may use from then on.
@@ -53,9 +56,11 @@ impl Images {
     }
 
     /// The bytes of an image's manifest.
-    pub async fn manifest(&self, image: &Image) -> Result<Vec<u8>, ImageError> {
-        self.fetch((image.app, image.digest), &image.blobs[..1], None).await?;
-        self.0.store.document(image.digest).await
+    pub fn manifest<'a>(&'a self, image: &'a Image) -> BoxFuture<'a, Result<Vec<u8>, ImageError>> {
+        Box::pin(async move {
+            self.fetch((image.app, image.digest), &image.blobs[..1], None).await?;
+            self.0.store.document(image.digest).await
+        })
     }
 
     /// Begins an upload on this node, and returns its id.
@@ -83,13 +88,13 @@ impl Images {
     }
 
     /// Makes a manifest an image of the app, once two live nodes have all its blobs.
-    pub async fn put_manifest(
-        &self,
+    pub fn put_manifest<'a>(
+        &'a self,
         app: AppId,
-        bytes: &[u8],
+        bytes: &'a [u8],
         tag: Option<String>,
-    ) -> Result<Digest, ImageError> {
-        Ok(self.publish(app, bytes, tag, None).await?.0)
+    ) -> BoxFuture<'a, Result<Digest, ImageError>> {
+        Box::pin(async move { Ok(self.publish(app, bytes, tag, None).await?.0) })
     }
 
     /// Returns the digest, and the index of the image's entry in the cluster store.

@@ -9,7 +9,7 @@ use skein_cluster::gossip::Gossip;
 use skein_cluster::identity::Identity;
 use skein_cluster::metrics::Durations;
 use skein_cluster::publish::PublishStatus;
-use skein_cluster::{ClusterViewReader, barrier};
+use skein_cluster::{BoxFuture, ClusterViewReader, barrier};
 use skein_dns::Dns;
 use skein_edge::Edge;
 use skein_events::EventKind;
@@ -148,8 +148,8 @@ impl NodeHandle {
     }
 
     /// The record of a request that came to this node's edge, with its causes.
-    pub async fn explain(&self, request: RequestRef) -> Option<RequestRecord> {
-        Some(self.cause_finder().explain(self.edge.explain(request)?).await)
+    pub fn explain(&self, request: RequestRef) -> BoxFuture<'_, Option<RequestRecord>> {
+        Box::pin(async move { Some(self.cause_finder().explain(self.edge.explain(request)?).await) })
     }
 
     pub(crate) fn activity_sources(&self) -> ActivitySources {

@@ -12,6 +12,7 @@ use std::time::Duration;
 use anyhow::{Context as _, anyhow, ensure};
 use bytes::Bytes;
 use skein_clock as clock;
+use skein_cluster::BoxFuture;
 use skein_cluster::backhaul::Backhaul;
 use skein_cluster::certificates::RootCa;
 use skein_cluster::identity::{Authority, DataKey, Identity, is_due_for_renewal};
@@ -79,45 +80,49 @@ async fn keys_of(node: &KeyKeeper, other: NodeNumber) -> anyhow::Result<ClusterK
 ///
 /// # Errors
 /// When a node does not store the key, or the cluster store refuses. The cluster keeps its keys then.
-pub async fn replace(node: &KeyKeeper) -> anyhow::Result<Vec<u8>> {
-    let facts = node.cluster_store.state();
-    let settings = facts.settings().context("the cluster is not initialized")?;
-    let data_key = DataKey::generate();
-    let authority = Authority::succeed(&settings.authority)?;
-    let keys = ClusterKeys { data_key: data_key.expose(), authority: authority.certificate().to_vec() };
-    let authorities = NewAuthorities {
-        replaces: settings.authority.clone(),
-        prepared: facts.nodes().map(|other| other.number).collect::<BTreeSet<_>>(),
-        nodes: AppAuthority { certificate: keys.authority.clone(), key: authority.seal(&data_key) },
-        apps: RootCa::generate(&settings.base_domain)?.seal(&data_key),
-        private: RootCa::generate("flycast")?.seal(&data_key),
-    };
-    let command = Command::ReplaceAuthorities { authorities };
-    facts.preview(&command, clock::unix_ms())?;
-    for other in facts.nodes().filter(|other| other.number != node.number) {
-        node.backhaul.ask(other.number, Query::OfferKeys(keys.clone()), ASK_TIMEOUT).await.map_err(|error| {
-                anyhow!("{0} did not take the new key: {error}; start it, or remove it with `skein node remove {0}`", other.name)
-            })?;
-    }
-    accept(node, keys.clone()).await?;
-    node.cluster_store.propose(command).await?;
-    Ok(keys.authority)
+pub fn replace(node: &KeyKeeper) -> BoxFuture<'_, anyhow::Result<Vec<u8>>> {
+    Box::pin(async move {
+        let facts = node.cluster_store.state();
+        let settings = facts.settings().context("the cluster is not initialized")?;
+        let data_key = DataKey::generate();
+        let authority = Authority::succeed(&settings.authority)?;
+        let keys = ClusterKeys { data_key: data_key.expose(), authority: authority.certificate().to_vec() };
+        let authorities = NewAuthorities {
+            replaces: settings.authority.clone(),
+            prepared: facts.nodes().map(|other| other.number).collect::<BTreeSet<_>>(),
+            nodes: AppAuthority { certificate: keys.authority.clone(), key: authority.seal(&data_key) },
+            apps: RootCa::generate(&settings.base_domain)?.seal(&data_key),
+            private: RootCa::generate("flycast")?.seal(&data_key),
+        };
+        let command = Command::ReplaceAuthorities { authorities };
+        facts.preview(&command, clock::unix_ms())?;
+        for other in facts.nodes().filter(|other| other.number != node.number) {
+            node.backhaul.ask(other.number, Query::OfferKeys(keys.clone()), ASK_TIMEOUT).await.map_err(|error| {
+                    anyhow!("{0} did not take the new key: {error}; start it, or remove it with `skein node remove {0}`", other.name)
+                })?;
+        }
+        accept(node, keys.clone()).await?;
+        node.cluster_store.propose(command).await?;
+        Ok(keys.authority)
+    })
 }
 
 /// Waits until every node uses the new CA, and then encrypts all secrets with its data key.
 ///
 /// # Errors
 /// When a node or the cluster store does not answer. The leader completes the work later.
-pub async fn complete(node: &KeyKeeper, authority: &[u8]) -> anyhow::Result<()> {
-    let deadline = Instant::now() + ASK_TIMEOUT;
-    for other in node.cluster_store.state().nodes() {
-        while keys_of(node, other.number).await?.authority != authority {
-            ensure!(Instant::now() < deadline, "{} does not use the new keys yet", other.name);
-            tokio::time::sleep(SWITCH_INTERVAL).await;
+pub fn complete<'a>(node: &'a KeyKeeper, authority: &'a [u8]) -> BoxFuture<'a, anyhow::Result<()>> {
+    Box::pin(async move {
+        let deadline = Instant::now() + ASK_TIMEOUT;
+        for other in node.cluster_store.state().nodes() {
+            while keys_of(node, other.number).await?.authority != authority {
+                ensure!(Instant::now() < deadline, "{} does not use the new keys yet", other.name);
+                tokio::time::sleep(SWITCH_INTERVAL).await;
+            }
         }
-    }
-    node.cluster_store.catch_up().await?;
-    reseal(node).await
+        node.cluster_store.catch_up().await?;
+        reseal(node).await
+    })
 }
 
 async fn reseal(node: &KeyKeeper) -> anyhow::Result<()> {

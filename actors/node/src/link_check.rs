@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use skein_api_types::servers::{LinkCheckJson, LinkQualityJson};
 use skein_clock as clock;
+use skein_cluster::BoxFuture;
 use skein_cluster::{echo, join};
 use skein_model::NodeNumber;
 use skein_model::facts::Node;
@@ -26,13 +27,18 @@ const PROBES_OF_LINK: usize = 300;
 const PROBES_OF_CLUSTER: usize = 6_000;
 
 /// The results for all other nodes, by name.
-pub async fn check_all(node: &NodeHandle) -> Vec<LinkCheckJson> {
-    let facts = node.cluster_store.state();
-    let others = facts.nodes().filter(|other| other.number != node.number);
-    let mut checks =
-        others.map(|other| check(node.clone(), Arc::clone(other))).collect::<JoinSet<_>>().join_all().await;
-    checks.sort_by(|a, b| a.to.cmp(&b.to));
-    checks
+pub fn check_all(node: &NodeHandle) -> BoxFuture<'_, Vec<LinkCheckJson>> {
+    Box::pin(async move {
+        let facts = node.cluster_store.state();
+        let others = facts.nodes().filter(|other| other.number != node.number);
+        let mut checks = others
+            .map(|other| check(node.clone(), Arc::clone(other)))
+            .collect::<JoinSet<_>>()
+            .join_all()
+            .await;
+        checks.sort_by(|a, b| a.to.cmp(&b.to));
+        checks
+    })
 }
 
 async fn check(node: NodeHandle, other: Arc<Node>) -> LinkCheckJson {

@@ -4,6 +4,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use skein_clock as clock;
+use skein_cluster::BoxFuture;
 use skein_machine::privileged::Author;
 use skein_machine::{MachineError, Machines, Update};
 use skein_model::MachineId;
@@ -27,26 +28,31 @@ impl LocalTasks {
         Self { machines, cluster_store, counted_at: Mutex::new(clock::now()) }
     }
 
-    pub async fn perform(&self, local_task: LocalTask) -> Result<(), MachineError> {
-        match local_task {
-            LocalTask::Deferred(deferred) => self.settle(&deferred).await,
-            LocalTask::DestroyOrphan(id) => self.destroy_orphan(id).await,
-            LocalTask::Start(id) => self.machines.start_machine(id).await.map(drop),
-            LocalTask::Restart(id) => self.machines.drain_and_restart(id, None).await,
-            LocalTask::Stop(id) => self.machines.drain_and_stop(id, None).await,
-            // The files are kept while a Machine has them. The Machines of a destroyed app end a moment after its
-            // volumes, and a node of an older version destroys a volume without asking this node.
-            LocalTask::RemoveFiles(id) => {
-                self.machines.remove_volume(self.machines.lock_unused_volume(&id).await?).await?;
-                tracing::info!(volume = %id, "the files of a destroyed volume are removed");
-                Ok(())
+    pub fn perform(&self, local_task: LocalTask) -> BoxFuture<'_, Result<(), MachineError>> {
+        Box::pin(async move {
+            match local_task {
+                LocalTask::Deferred(deferred) => self.settle(&deferred).await,
+                LocalTask::DestroyOrphan(id) => self.destroy_orphan(id).await,
+                LocalTask::Start(id) => self.machines.start_machine(id).await.map(drop),
+                LocalTask::Restart(id) => self.machines.drain_and_restart(id, None).await,
+                LocalTask::Stop(id) => self.machines.drain_and_stop(id, None).await,
+                // The files are kept while a Machine has them. The Machines of a destroyed app end a moment after its
+                // volumes, and a node of an older version destroys a volume without asking this node.
+                LocalTask::RemoveFiles(id) => {
+                    self.machines.remove_volume(self.machines.lock_unused_volume(&id).await?).await?;
+                    tracing::info!(volume = %id, "the files of a destroyed volume are removed");
+                    Ok(())
+                }
+                LocalTask::Sweep => {
+                    let copies = self
+                        .machines
+                        .remove_unfinished_copies()
+                        .await
+                        .and(self.decide_abandoned_copies().await);
+                    copies.and(self.count_snapshot_age().await).and(self.remove_old_snapshots().await)
+                }
             }
-            LocalTask::Sweep => {
-                let copies =
-                    self.machines.remove_unfinished_copies().await.and(self.decide_abandoned_copies().await);
-                copies.and(self.count_snapshot_age().await).and(self.remove_old_snapshots().await)
-            }
-        }
+        })
     }
 
     /// A repetition after a crash is harmless: by then the Machine is gone or has another version.

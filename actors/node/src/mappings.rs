@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
+use skein_cluster::BoxFuture;
 use skein_edge::Edge;
 use skein_model::{NodeName, local_ports};
 use tokio::sync::Mutex;
@@ -110,14 +111,16 @@ impl Mappings {
     ///
     /// # Errors
     /// When no listener can be opened, or the file can't be written.
-    pub async fn map(&self, public: SocketAddr, app: &str) -> anyhow::Result<SocketAddr> {
-        let mut mappings = self.tcp.lock().await;
-        if let Some(connect) = mappings.get(&public) {
-            return Ok(*connect);
-        }
-        let connect = self.open(public, app).await?;
-        save(&self.path, &mut mappings, public, connect)?;
-        Ok(connect)
+    pub fn map<'a>(&'a self, public: SocketAddr, app: &'a str) -> BoxFuture<'a, anyhow::Result<SocketAddr>> {
+        Box::pin(async move {
+            let mut mappings = self.tcp.lock().await;
+            if let Some(connect) = mappings.get(&public) {
+                return Ok(*connect);
+            }
+            let connect = self.open(public, app).await?;
+            save(&self.path, &mut mappings, public, connect)?;
+            Ok(connect)
+        })
     }
 
     async fn open(&self, public: SocketAddr, app: &str) -> anyhow::Result<SocketAddr> {
@@ -142,17 +145,19 @@ impl Mappings {
     ///
     /// # Errors
     /// As [`Self::map`].
-    pub async fn map_udp(&self, public: SocketAddr) -> anyhow::Result<SocketAddr> {
-        let mut mappings = self.udp.lock().await;
-        if let Some(connect) = mappings.get(&public) {
-            return Ok(*connect);
-        }
-        let connect = self.edge.map_udp(public, None).await?;
-        // A socket at the public address itself is no mapping: it is closed when the app gives the port up.
-        if connect != public {
-            save(&self.udp_path, &mut mappings, public, connect)?;
-        }
-        Ok(connect)
+    pub fn map_udp(&self, public: SocketAddr) -> BoxFuture<'_, anyhow::Result<SocketAddr>> {
+        Box::pin(async move {
+            let mut mappings = self.udp.lock().await;
+            if let Some(connect) = mappings.get(&public) {
+                return Ok(*connect);
+            }
+            let connect = self.edge.map_udp(public, None).await?;
+            // A socket at the public address itself is no mapping: it is closed when the app gives the port up.
+            if connect != public {
+                save(&self.udp_path, &mut mappings, public, connect)?;
+            }
+            Ok(connect)
+        })
     }
 
     /// The local address that leads to `public` for connections that begin with a PROXY protocol header. The mapping is
@@ -160,8 +165,8 @@ impl Mappings {
     ///
     /// # Errors
     /// When no listener can be opened.
-    pub async fn map_with_proxy_header(&self, public: SocketAddr) -> anyhow::Result<SocketAddr> {
-        Ok(self.edge.map_with_proxy_header(public).await?)
+    pub fn map_with_proxy_header(&self, public: SocketAddr) -> BoxFuture<'_, anyhow::Result<SocketAddr>> {
+        Box::pin(async move { Ok(self.edge.map_with_proxy_header(public).await?) })
     }
 }
 

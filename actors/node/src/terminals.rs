@@ -5,6 +5,7 @@ mod session;
 use std::io;
 use std::time::Duration;
 
+use skein_cluster::BoxFuture;
 use skein_cluster::backhaul::FrameStream;
 use skein_machine::privileged::Author;
 use skein_machine::protocol::Program;
@@ -41,16 +42,18 @@ impl NodeHandle {
     ///
     /// # Errors
     /// The Machine's node refuses, or does not answer.
-    pub async fn open_terminal(
+    pub fn open_terminal(
         &self,
         to: NodeNumber,
         terminal: OpenTerminal,
-    ) -> Result<Terminal, TerminalRefusal> {
-        if to == self.number {
-            start(&self.machines, terminal).await
-        } else {
-            self.open_remote(to, terminal).await.map(Terminal::Remote)
-        }
+    ) -> BoxFuture<'_, Result<Terminal, TerminalRefusal>> {
+        Box::pin(async move {
+            if to == self.number {
+                start(&self.machines, terminal).await
+            } else {
+                self.open_remote(to, terminal).await.map(Terminal::Remote)
+            }
+        })
     }
 
     async fn open_remote(

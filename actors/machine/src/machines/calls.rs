@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use serde_json::Value;
+use skein_cluster::BoxFuture;
 use skein_descriptors::DescriptorUse;
 use skein_model::MachineId;
 use skein_model::machine::{MachineJson, MachineState};
@@ -37,12 +38,14 @@ impl Machines {
     ///
     /// # Errors
     /// [`MachineError`]; the configuration is then as before.
-    pub async fn update(&self, id: MachineId, update: Update) -> Result<MachineJson, MachineError> {
-        let (app, _) = self.app_of(id).ok_or(MachineError::NotFound(id))?;
-        self.prepare_update(id, &update).await?;
-        let _volume_locks = volumes::reserve(&self.shared, app, &update.config, Some(id)).await?;
-        self.call(id, Call::Update(Box::new(update))).await?;
-        self.get(id)
+    pub fn update(&self, id: MachineId, update: Update) -> BoxFuture<'_, Result<MachineJson, MachineError>> {
+        Box::pin(async move {
+            let (app, _) = self.app_of(id).ok_or(MachineError::NotFound(id))?;
+            self.prepare_update(id, &update).await?;
+            let _volume_locks = volumes::reserve(&self.shared, app, &update.config, Some(id)).await?;
+            self.call(id, Call::Update(Box::new(update))).await?;
+            self.get(id)
+        })
     }
 
     /// Starts a Machine, or resumes a suspended one, and returns the state before. It has no effect on a
@@ -177,10 +180,12 @@ impl Machines {
     ///
     /// # Errors
     /// [`MachineError`]: the Machine does not run, the command can't be started, or it took too long.
-    pub async fn exec(&self, id: MachineId, exec: Exec) -> Result<Executed, MachineError> {
-        let no_pause = self.wait_for_end_of_pause(id).await?;
-        let commands = self.ask(id, Message::CommandRunner).await?;
-        commands.run(exec, no_pause).await
+    pub fn exec(&self, id: MachineId, exec: Exec) -> BoxFuture<'_, Result<Executed, MachineError>> {
+        Box::pin(async move {
+            let no_pause = self.wait_for_end_of_pause(id).await?;
+            let commands = self.ask(id, Message::CommandRunner).await?;
+            commands.run(exec, no_pause).await
+        })
     }
 
     /// Starts a program with `args` in a Machine, and connects its input and output.

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use folder_tree::{Capture, CapturedTree, IdShift};
 use skein_clock as clock;
+use skein_cluster::BoxFuture;
 use skein_model::{AppId, SnapshotId, VolumeId};
 use tokio::sync::OwnedMutexGuard;
 use tokio_util::sync::CancellationToken;
@@ -152,16 +153,18 @@ impl Machines {
     ///
     /// # Errors
     /// [`MachineError`], also if the files of the volume are missing.
-    pub async fn fork_volume(
-        &self,
-        from: &VolumeId,
-        to: &VolumeId,
+    pub fn fork_volume<'a>(
+        &'a self,
+        from: &'a VolumeId,
+        to: &'a VolumeId,
         app: AppId,
-    ) -> Result<VolumeCopy, MachineError> {
-        self.fill_new_volume(to, app, |directory, shift| async move {
-            self.copy_volume(from, &directory, shift).await
+    ) -> BoxFuture<'a, Result<VolumeCopy, MachineError>> {
+        Box::pin(async move {
+            self.fill_new_volume(to, app, |directory, shift| async move {
+                self.copy_volume(from, &directory, shift).await
+            })
+            .await
         })
-        .await
     }
 
     /// Lets `fill` create the directory of a new volume, with the ids that the users of `app` have on this node.

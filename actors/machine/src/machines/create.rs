@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use skein_clock as clock;
+use skein_cluster::BoxFuture;
 use skein_entropy::Entropy;
 use skein_model::machine::{MachineJson, MachineState};
 
@@ -17,51 +18,53 @@ use crate::state::stored::{StoredMachine, TABLE, canonical};
 impl Machines {
     /// Creates a Machine and, unless `skip_launch` is set, starts it. The Machine is stored when this
     /// returns. Its state is `created` or `starting` then: wait for `started`.
-    pub async fn create(&self, create: Create) -> Result<MachineJson, MachineError> {
-        let privileged = Privileged::default().updated_by(create.author, &create.config, create.user)?;
-        self.check_for_node(&create.config, create.author)?;
-        plan::validate(&create.config, &privileged)?;
-        let (config_json, hash) = canonical(&create.config)
-            .map_err(|error| MachineError::Invalid(format!("it can't be written as JSON: {error}")))?;
-        let name = name(create.name)?;
-        if !create.skip_launch {
-            calls::check_capacity()?;
-        }
-        let _volume_locks = volumes::reserve(&self.shared, create.app, &create.config, None).await?;
-        let id = create.id.unwrap_or_else(|| self.shared.new_id());
-        if self.app_of(id).is_some() {
-            return Err(MachineError::Precondition(format!("there is a machine {id} already")));
-        }
-        if let Some(egress) = &self.shared.config.egress {
-            // Before the process starts, so that none of its connections leaves from another address.
-            egress.assign(id, create.app).await.map_err(MachineError::NoEgressAddress)?;
-        }
-        let now = clock::unix_ms();
-        let stored = StoredMachine {
-            id,
-            app: create.app,
-            app_name: create.app_name,
-            network: create.network,
-            name,
-            number: self.shared.next_number().await?,
-            config: Arc::new(create.config),
-            config_json,
-            privileged,
-            hash,
-            version: self.shared.new_version(),
-            desired: if create.skip_launch { Desired::Stopped } else { Desired::Started },
-            state: MachineState::Created,
-            cordoned: create.cordoned,
-            created_ms: now,
-            updated_ms: now,
-            changed_ms: now,
-            start_ms: 0,
-            resume_ms: 0,
-            events: Default::default(),
-            adopt: None,
-        };
-        self.store_and_add(stored).await?;
-        self.get(id)
+    pub fn create(&self, create: Create) -> BoxFuture<'_, Result<MachineJson, MachineError>> {
+        Box::pin(async move {
+            let privileged = Privileged::default().updated_by(create.author, &create.config, create.user)?;
+            self.check_for_node(&create.config, create.author)?;
+            plan::validate(&create.config, &privileged)?;
+            let (config_json, hash) = canonical(&create.config)
+                .map_err(|error| MachineError::Invalid(format!("it can't be written as JSON: {error}")))?;
+            let name = name(create.name)?;
+            if !create.skip_launch {
+                calls::check_capacity()?;
+            }
+            let _volume_locks = volumes::reserve(&self.shared, create.app, &create.config, None).await?;
+            let id = create.id.unwrap_or_else(|| self.shared.new_id());
+            if self.app_of(id).is_some() {
+                return Err(MachineError::Precondition(format!("there is a machine {id} already")));
+            }
+            if let Some(egress) = &self.shared.config.egress {
+                // Before the process starts, so that none of its connections leaves from another address.
+                egress.assign(id, create.app).await.map_err(MachineError::NoEgressAddress)?;
+            }
+            let now = clock::unix_ms();
+            let stored = StoredMachine {
+                id,
+                app: create.app,
+                app_name: create.app_name,
+                network: create.network,
+                name,
+                number: self.shared.next_number().await?,
+                config: Arc::new(create.config),
+                config_json,
+                privileged,
+                hash,
+                version: self.shared.new_version(),
+                desired: if create.skip_launch { Desired::Stopped } else { Desired::Started },
+                state: MachineState::Created,
+                cordoned: create.cordoned,
+                created_ms: now,
+                updated_ms: now,
+                changed_ms: now,
+                start_ms: 0,
+                resume_ms: 0,
+                events: Default::default(),
+                adopt: None,
+            };
+            self.store_and_add(stored).await?;
+            self.get(id)
+        })
     }
 
     pub(super) async fn store_and_add(&self, stored: StoredMachine) -> Result<(), MachineError> {

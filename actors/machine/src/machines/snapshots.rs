@@ -11,6 +11,7 @@ use std::time::Duration;
 use folder_tree::IdShift;
 use serde::{Deserialize, Serialize};
 use skein_clock as clock;
+use skein_cluster::BoxFuture;
 use skein_entropy::Entropy;
 use skein_model::facts::Volume;
 use skein_model::{AppId, SnapshotId, VolumeId};
@@ -67,43 +68,48 @@ impl Machines {
     ///
     /// # Errors
     /// [`MachineError`]; no snapshot is kept then.
-    pub async fn create_snapshot(&self, volume: &Volume) -> Result<VolumeSnapshot, MachineError> {
-        if self.snapshots(&volume.id).await?.len() >= MAX_SNAPSHOTS {
-            let text = format!(
-                "volume {} has {MAX_SNAPSHOTS} snapshots, the maximum; try again after one has expired",
-                volume.id
-            );
-            return Err(MachineError::Precondition(text));
-        }
-        let now = clock::unix_ms();
-        let snapshot = VolumeSnapshot {
-            id: SnapshotId::generate(self.shared.config.node, now, &mut Entropy::default()),
-            app: volume.app,
-            volume: volume.id.clone(),
-            volume_size_gb: volume.size_gb,
-            retention_days: volume.snapshot_retention,
-            created_ms: now,
-            size: None,
-        };
-        let store = &self.shared.config.store;
-        let id = snapshot.id.clone();
-        let _lock = self.shared.snapshot_locks.lock(id.to_string()).await;
-        store.put(TABLE, id.as_str(), &snapshot).await.map_err(store_error)?;
-        let complete = async {
-            let directory = self.shared.snapshots.join(id.as_str());
-            self.copy_volume(&volume.id, &directory, IdShift::default()).await?;
-            let size = files::size(&directory).await.map_err(copy_error)?;
-            let snapshot = VolumeSnapshot { size: Some(size), ..snapshot };
+    pub fn create_snapshot<'a>(
+        &'a self,
+        volume: &'a Volume,
+    ) -> BoxFuture<'a, Result<VolumeSnapshot, MachineError>> {
+        Box::pin(async move {
+            if self.snapshots(&volume.id).await?.len() >= MAX_SNAPSHOTS {
+                let text = format!(
+                    "volume {} has {MAX_SNAPSHOTS} snapshots, the maximum; try again after one has expired",
+                    volume.id
+                );
+                return Err(MachineError::Precondition(text));
+            }
+            let now = clock::unix_ms();
+            let snapshot = VolumeSnapshot {
+                id: SnapshotId::generate(self.shared.config.node, now, &mut Entropy::default()),
+                app: volume.app,
+                volume: volume.id.clone(),
+                volume_size_gb: volume.size_gb,
+                retention_days: volume.snapshot_retention,
+                created_ms: now,
+                size: None,
+            };
+            let store = &self.shared.config.store;
+            let id = snapshot.id.clone();
+            let _lock = self.shared.snapshot_locks.lock(id.to_string()).await;
             store.put(TABLE, id.as_str(), &snapshot).await.map_err(store_error)?;
-            Ok(snapshot)
-        };
-        let result = complete.await;
-        if result.is_err()
-            && let Err(error) = remove(&self.shared, &id).await
-        {
-            tracing::warn!(snapshot = %id, %error, "a failed snapshot could not be removed; the removal is retried");
-        }
-        result
+            let complete = async {
+                let directory = self.shared.snapshots.join(id.as_str());
+                self.copy_volume(&volume.id, &directory, IdShift::default()).await?;
+                let size = files::size(&directory).await.map_err(copy_error)?;
+                let snapshot = VolumeSnapshot { size: Some(size), ..snapshot };
+                store.put(TABLE, id.as_str(), &snapshot).await.map_err(store_error)?;
+                Ok(snapshot)
+            };
+            let result = complete.await;
+            if result.is_err()
+                && let Err(error) = remove(&self.shared, &id).await
+            {
+                tracing::warn!(snapshot = %id, %error, "a failed snapshot could not be removed; the removal is retried");
+            }
+            result
+        })
     }
 
     /// The snapshots of a volume, the oldest first.

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use openraft::EmptyNode;
 use openraft::error::{ClientWriteError, InitializeError, RaftError};
+use skein_cluster::BoxFuture;
 use skein_model::facts::{Command, Outcome, Proposal, Refusal};
 use skein_model::{NodeNumber, Random, codec};
 use tokio::time::{Instant, timeout_at};
@@ -118,8 +119,8 @@ impl RaftStore {
     /// # Errors
     /// [`ProposeError`]. Only [`ProposeError::Refused`] and [`ProposeError::LevelTooLow`] guarantee that
     /// nothing changed.
-    pub async fn propose(&self, command: Command) -> Result<(Outcome, u64), ProposeError> {
-        self.propose_within(command, self.0.config.write_timeout).await
+    pub fn propose(&self, command: Command) -> BoxFuture<'_, Result<(Outcome, u64), ProposeError>> {
+        Box::pin(async move { self.propose_within(command, self.0.config.write_timeout).await })
     }
 
     async fn propose_within(
@@ -149,12 +150,14 @@ impl RaftStore {
     ///
     /// # Errors
     /// [`ProposeError`]. This node may then be behind.
-    pub async fn catch_up(&self) -> Result<(), ProposeError> {
-        // No host name ends in `.invalid` (RFC 6761), so no challenge is removed. Nodes of all
-        // versions can read this command.
-        let host = "catch-up.invalid".parse().expect("invariant: a host name");
-        let (_, index) = self.propose(Command::EndChallenge { host }).await?;
-        if self.applied() < index { Err(ProposeError::Timeout) } else { Ok(()) }
+    pub fn catch_up(&self) -> BoxFuture<'_, Result<(), ProposeError>> {
+        Box::pin(async move {
+            // No host name ends in `.invalid` (RFC 6761), so no challenge is removed. Nodes of all
+            // versions can read this command.
+            let host = "catch-up.invalid".parse().expect("invariant: a host name");
+            let (_, index) = self.propose(Command::EndChallenge { host }).await?;
+            if self.applied() < index { Err(ProposeError::Timeout) } else { Ok(()) }
+        })
     }
 
     pub(super) async fn carry_out(
