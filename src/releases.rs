@@ -254,7 +254,8 @@ async fn follow(
         match client.release(app, number, known_lines).await {
             Ok(release) => {
                 release.log.iter().skip(known_lines).for_each(|line| show(line));
-                (known_lines, last_answer) = (known_lines.max(release.log.len()), Instant::now());
+                known_lines = known_lines.max(release.log.len());
+                last_answer = Instant::now();
                 if release.status.has_ended() {
                     return Ok(release);
                 }

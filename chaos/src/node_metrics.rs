@@ -99,7 +99,8 @@ impl NodeMetrics {
                 | "fly_app_concurrency" => {
                     let Ok(id) = label("instance").parse() else { continue };
                     let machine = metrics.machines.entry(id).or_default();
-                    (machine.app, machine.region) = (label("app"), label("region"));
+                    machine.app = label("app");
+                    machine.region = label("region");
                     match name {
                         "fly_app_concurrency" => machine.in_flight = value as u32,
                         // There is a sample for each status.

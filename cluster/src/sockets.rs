@@ -163,7 +163,8 @@ impl NamespaceSockets {
             if must_pause {
                 tokio::time::sleep(RETRY_PAUSE).await;
                 let mut state = self.lock();
-                (state.must_pause, state.lacks_descriptors) = (false, false);
+                state.must_pause = false;
+                state.lacks_descriptors = false;
             } else if !can_shrink {
                 taken.await;
             } else if tokio::time::timeout(SHRINK_AFTER, taken).await.is_err() {

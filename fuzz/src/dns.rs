@@ -7,17 +7,17 @@ use std::time::Duration;
 
 use skein_cluster::published_view;
 use skein_dns::answer::NameServer;
-use skein_model::facts::Command;
-use skein_model::record::MachineRecord;
-use skein_model::cluster_view::Changes;
-use skein_model::cluster_view::ClusterView;
-use skein_model::cluster_view::fold;
-use skein_model::suspicion::Proximity;
+use skein_dns::{Dns, DnsClient, DnsConfig, Transport};
 use skein_model::AppId;
 use skein_model::NetworkId;
 use skein_model::NodeNumber;
+use skein_model::cluster_view::Changes;
+use skein_model::cluster_view::ClusterView;
+use skein_model::cluster_view::fold;
+use skein_model::facts::Command;
+use skein_model::record::MachineRecord;
+use skein_model::suspicion::Proximity;
 use skein_testing as testing;
-use skein_dns::{Dns, DnsClient, DnsConfig, Transport};
 use ulid::Ulid;
 
 struct NoLatency;
@@ -41,7 +41,10 @@ fn server() -> Dns {
     let machine = |id: u64, app| Arc::new(MachineRecord { app, number: id as u32, ..testing::record(id) });
     let machines = (1..=200).map(|id| machine(id, AppId(Ulid(u128::from(id % 2 + 1)))));
     let changes = Changes {
-        cluster_store: Some((1, Arc::new(testing::state([app(1, "one", "default"), app(2, "two", "other")])))),
+        cluster_store: Some((
+            1,
+            Arc::new(testing::state([app(1, "one", "default"), app(2, "two", "other")])),
+        )),
         nodes: vec![testing::facts(testing::node(1, "iad"), 1, machines)],
         ..Changes::default()
     };

@@ -158,7 +158,8 @@ impl<'a, 't> Reader<'a, 't> {
                 }
             }
             Instruction::Cmd(cmd) => {
-                (stage.image.cmd, stage.has_cmd) = (self.form(&cmd.arguments, &stage.shell), true);
+                stage.image.cmd = self.form(&cmd.arguments, &stage.shell);
+                stage.has_cmd = true;
             }
             Instruction::Shell(shell) => stage.shell = strings(&shell.arguments),
             Instruction::Stopsignal(signal) => stage.image.stop_signal = expand(&signal.arguments)?,

@@ -35,7 +35,8 @@ pub(super) fn configs(
         let mut config = machine_config(file, group).context("invariant: a group has a configuration")?;
         if let Some(address) = external {
             config.metadata.insert(EXTERNAL_KEY.to_owned(), address.to_owned());
-            (config.init, config.image) = (Init::default(), String::new());
+            config.init = Init::default();
+            config.image = String::new();
         } else if let Some(command) = project.commands.get(group) {
             if config.init.exec.is_empty() && config.init.cmd.is_empty() {
                 config.image = String::new();

@@ -187,7 +187,9 @@ impl TextPage {
         match loaded.result {
             Ok(details) => {
                 self.shows_end |= !self.is_loaded && details.grows;
-                (self.details, self.error, self.is_loaded) = (details, None, true);
+                self.details = details;
+                self.error = None;
+                self.is_loaded = true;
             }
             Err(error) => self.error = Some(single_line(&error)),
         }

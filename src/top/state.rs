@@ -99,7 +99,8 @@ impl Top {
                 let is_complete = matches!(event, Event::State(_));
                 self.cluster.apply(event);
                 if is_complete {
-                    (self.is_ready, self.lost) = (true, None);
+                    self.is_ready = true;
+                    self.lost = None;
                     self.refresh();
                 }
             }

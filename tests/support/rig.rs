@@ -85,7 +85,8 @@ impl Rig {
         let power = ChildGuard::start(unshare.arg(&host.disk).arg(SKEIN).stdin(Stdio::null()));
         eventually("the host boots", TIMEOUT, || fs::remove_file(host.path("/var/log/booted")));
         let children = fs::read_to_string(format!("/proc/{0}/task/{0}/children", power.pid())).unwrap();
-        (host.pid, host.power) = (children.trim().parse().unwrap(), Some(power));
+        host.pid = children.trim().parse().unwrap();
+        host.power = Some(power);
         let Host { pid, number, .. } = host;
         let cable = format!("ip link add port{pid} up master switch type veth peer name eth0 netns {pid}");
         run(&mut shell_in(self.switch.pid(), &["--net"], &cable), TIMEOUT).expect_success();

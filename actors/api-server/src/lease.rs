@@ -88,7 +88,8 @@ impl Leases {
         self.allows(machine, nonce, now.monotonic)?;
         let lease = self.0.entry(machine).or_insert_with(new);
         let ttl = ttl.clamp(1, MAX_TTL);
-        (lease.expires_at, lease.ends) = (now.unix + ttl, now.monotonic + ttl);
+        lease.expires_at = now.unix + ttl;
+        lease.ends = now.monotonic + ttl;
         Ok(lease.clone())
     }
 

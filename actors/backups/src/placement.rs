@@ -62,8 +62,8 @@ pub(crate) fn carried_facts(
         }
         Fact::Release(mut release) => {
             if !release.status.has_ended() {
-                (release.status, release.error) =
-                    (ReleaseStatus::Failed, Some("the cluster was restored meanwhile".into()));
+                release.status = ReleaseStatus::Failed;
+                release.error = Some("the cluster was restored meanwhile".into());
             }
             release.driver = holder;
             release

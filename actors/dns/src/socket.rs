@@ -193,7 +193,8 @@ impl Dns {
             let Some((length, answer)) =
                 answer.and_then(|answer| Some((u16::try_from(answer.len()).ok()?, answer)))
             else {
-                (received, is_reading) = (Vec::new(), false);
+                received = Vec::new();
+                is_reading = false;
                 continue;
             };
             timeout(IDLE_TIMEOUT, stream.write_all(&[&length.to_be_bytes()[..], &answer].concat())).await??;

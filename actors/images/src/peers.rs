@@ -76,7 +76,8 @@ impl Images {
                 let report = |offset| progress.set_done(before + offset);
                 let received = self.receive(node, blob, &mut partial, &report).await;
                 if partial.offset() > furthest {
-                    (furthest, idle_rounds) = (partial.offset(), 0);
+                    furthest = partial.offset();
+                    idle_rounds = 0;
                 }
                 let stored = match received {
                     Ok(()) => partial.commit(blob.digest, None).await,

@@ -259,7 +259,9 @@ impl Run {
 
     pub(crate) fn set_check(&mut self, index: usize, status: Status, output: String) {
         if let Some(check) = self.checks.get_mut(index) {
-            (check.status, check.output, check.updated_ms) = (status, output, clock::unix_ms());
+            check.status = status;
+            check.output = output;
+            check.updated_ms = clock::unix_ms();
         }
     }
 

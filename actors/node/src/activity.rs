@@ -319,7 +319,8 @@ impl Collection {
         let last = self.feed.0.activity.borrow().clone();
         let mut period = last.map(|last| Arc::clone(&last.period)).unwrap_or_default();
         if length_ms >= PERIOD.as_millis() as u64 {
-            (self.periods, self.period_start_ms) = (self.periods + 1, now_ms);
+            self.periods += 1;
+            self.period_start_ms = now_ms;
             period = Arc::new(self.traffic.take_period(length_ms));
         }
         self.feed.0.activity.send_replace(Some(Arc::new(Activity {

@@ -63,7 +63,8 @@ impl Announcer {
         let changed = spawn_blocking(move || apply(device, is_wanted, &prefixes)).await;
         match changed.unwrap_or_else(|error| Err(error.into())) {
             Ok(device) => {
-                (self.device, self.failure) = (device, None);
+                self.device = device;
+                self.failure = None;
                 if is_wanted { Route::Announced } else { Route::Withdrawn }
             }
             Err(error) => {

@@ -155,7 +155,8 @@ impl ServiceClients {
         if client.last_ms + client.idle_ms <= now_ms {
             return None;
         }
-        (client.last_ms, client.unanswered) = (now_ms, None);
+        client.last_ms = now_ms;
+        client.unanswered = None;
         let Client { flow, machine, edge, .. } = *client;
         let payload = Bytes::copy_from_slice(payload);
         Some((edge, ServiceDatagram { direction: Direction::ToClient, machine, flow, payload }))

@@ -428,7 +428,8 @@ impl<F: Deliver> Drop for MachineStream<F> {
         if self.resets_on_drop {
             stack.socket().abort();
         }
-        (stack.is_shut_down, stack.is_orphan) = (true, true);
+        stack.is_shut_down = true;
+        stack.is_orphan = true;
         stack.poll_interface();
         wake(&mut stack.driver);
     }

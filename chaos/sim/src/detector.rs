@@ -44,7 +44,8 @@ impl Heartbeats {
     pub fn update_liveness(&mut self, now: Micros, prior: Micros) -> bool {
         self.live = self.phi(now, prior).is_some_and(|phi| phi <= THRESHOLD);
         if !self.live {
-            (self.count, self.sum) = (0.0, 0.0);
+            self.count = 0.0;
+            self.sum = 0.0;
         }
         self.live
     }

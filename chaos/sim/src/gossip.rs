@@ -179,7 +179,8 @@ impl KnownNode {
     fn record_heartbeat(&mut self, now: Micros, entry: &DigestEntry) {
         if entry.generation > self.generation {
             // A new generation: the node restarted, so its heartbeats are counted from the start.
-            (self.generation, self.heartbeat) = (entry.generation, entry.heartbeat);
+            self.generation = entry.generation;
+            self.heartbeat = entry.heartbeat;
             self.beats = Heartbeats::default();
         } else if entry.generation == self.generation && entry.heartbeat > self.heartbeat {
             self.heartbeat = entry.heartbeat;
@@ -403,7 +404,8 @@ impl Gossiper {
                 || (known.alive && recent(known.heartbeat_increased_at));
             self.counts.deaths += u64::from(known.alive && !alive);
             if is_new || alive != known.alive {
-                (known.evaluated_version, known.alive) = (state_version, alive);
+                known.evaluated_version = state_version;
+                known.alive = alive;
                 let facts = NodeFacts {
                     trouble: None,
                     disk: None,
@@ -499,7 +501,8 @@ impl Gossiper {
     /// clock went back over a restart. All state is announced again under the new generation.
     fn raise_generation(&mut self, generation: u64) {
         self.generation = generation + 1;
-        (self.heartbeat, self.pushed_version) = (1, 0);
+        self.heartbeat = 1;
+        self.pushed_version = 0;
         self.known.entry(self.number).or_default().generation = self.generation;
         lock(&self.member.published).changed = true;
         self.counts.generation_raises += 1;
@@ -529,7 +532,8 @@ impl Gossiper {
             }
             let known = self.known.entry(number).or_default();
             if (generation, state.version()) > (known.state_generation, known.state.version()) {
-                (known.state_generation, known.state) = (generation, state);
+                known.state_generation = generation;
+                known.state = state;
             }
         }
     }

@@ -382,15 +382,23 @@ impl Node {
 
     /// Resets all state that is lost when the process is killed.
     pub(crate) fn die(&mut self, peers: Arc<Peers>) {
-        (self.incarnation, self.handles, self.paused, self.is_fold_scheduled) = (None, None, false, false);
+        self.incarnation = None;
+        self.handles = None;
+        self.paused = false;
+        self.is_fold_scheduled = false;
         self.false_load = None;
-        (self.cluster_view, self.folded) = (Arc::default(), Members::new());
+        self.cluster_view = Arc::default();
+        self.folded = Members::new();
         self.cluster_view_builder = ClusterViewBuilder::new(Arc::default());
         self.config_fetches.clear();
         self.open_requests.clear();
-        (self.reader, self.budgets, self.estimates) = (Rc::default(), Rc::default(), Rc::default());
+        self.reader = Rc::default();
+        self.budgets = Rc::default();
+        self.estimates = Rc::default();
         self.queue = Rc::new(Queue::new(self.bounds));
-        (self.demands, self.starter, self.last_check) = (Rc::default(), Starter::default(), None);
+        self.demands = Rc::default();
+        self.starter = Starter::default();
+        self.last_check = None;
         self.observations.clear();
         self.stop_rounds.clear();
         self.served_requests.clear();
@@ -398,8 +406,10 @@ impl Node {
         self.relayed.clear();
         self.peers = peers;
         for machine in self.machines.values_mut() {
-            (machine.slots, machine.freed) = (Arc::default(), Arc::default());
-            (machine.state, machine.class) = (MachineState::Stopped, LoadClass::BelowSoft);
+            machine.slots = Arc::default();
+            machine.freed = Arc::default();
+            machine.state = MachineState::Stopped;
+            machine.class = LoadClass::BelowSoft;
             machine.incarnation += 1;
             machine.stop_reply = None;
         }

@@ -142,7 +142,8 @@ impl Reference {
     /// Sets a Machine's soft limit and whether autostart may start it.
     pub fn set_limits(&mut self, machine: MachineId, soft: u32, starts: bool) {
         if let Some(tracked) = self.machines.get_mut(&machine) {
-            (tracked.soft, tracked.starts) = (soft, starts);
+            tracked.soft = soft;
+            tracked.starts = starts;
         }
     }
 

@@ -357,12 +357,14 @@ impl RoutedRequest {
     pub fn step(&mut self) -> Next {
         loop {
             let cluster_view = self.recorder.load();
-            let (recorder, Some(routing)) = (&self.recorder, &mut self.routing) else {
+            let recorder = &self.recorder;
+            let Some(routing) = &mut self.routing else {
                 return Next::End(End::NoApp);
             };
             {
                 let mut progress = recorder.progress.borrow_mut();
-                (progress.constraint, progress.app) = (routing.constraint().clone(), Some(routing.app()));
+                progress.constraint = routing.constraint().clone();
+                progress.app = Some(routing.app());
             }
             let is_queued = routing.place().is_some();
             let estimates = recorder.edge.estimates.borrow().clone();
@@ -381,7 +383,8 @@ impl RoutedRequest {
                 }
                 Step::Wait(Wait::Turn { until, .. }) => {
                     let mut progress = recorder.progress.borrow_mut();
-                    (progress.waits, progress.full) = (progress.waits + 1, 0);
+                    progress.waits += 1;
+                    progress.full = 0;
                     let first = routing.place().is_some_and(QueueGuard::is_first);
                     let until = recorder.edge.clock.micros(until);
                     let filter = routing.machine_filter();

@@ -70,7 +70,8 @@ impl TlsSettings {
         let Some(options) = options else { return Ok(settings) };
         let versions = options.versions.as_deref().unwrap_or_default();
         if !versions.is_empty() {
-            (settings.tls12, settings.tls13) = (false, false);
+            settings.tls12 = false;
+            settings.tls13 = false;
         }
         for version in versions {
             match version.as_str() {

@@ -127,7 +127,8 @@ impl<W: Clone> ServiceQueue<W> {
         let idle = |waiter: &&mut Waiter<W>| !waiter.trying && useful(&waiter.filter);
         let mut line = self.waiting.values_mut();
         let next = line.find(idle)?;
-        (next.trying, next.departures_at_try) = (true, Some(self.departures));
+        next.trying = true;
+        next.departures_at_try = Some(self.departures);
         Some(next.waker.clone())
     }
 
@@ -139,7 +140,8 @@ impl<W: Clone> ServiceQueue<W> {
         };
         let polls = |waiter: &&mut Waiter<W>| waiter.is_polling && useful(&waiter.filter);
         if let Some(first) = self.waiting.range_mut(..next).map(|(_, waiter)| waiter).find(polls) {
-            (first.is_polling, first.is_hinted) = (false, true);
+            first.is_polling = false;
+            first.is_hinted = true;
             return HintResult::AlreadyPolling;
         }
         self.wake(useful).map_or(HintResult::NoWaiter, HintResult::Next)
@@ -257,8 +259,9 @@ impl<W: Clone> Queues<W> {
         if let Some(queue) = self.services.get_mut(&service).filter(|_| first)
             && let Some(waiter) = queue.waiting.get_mut(&ticket)
         {
-            (waiter.trying, waiter.departures_at_try, waiter.is_polling) =
-                (true, Some(queue.departures), true);
+            waiter.trying = true;
+            waiter.departures_at_try = Some(queue.departures);
+            waiter.is_polling = true;
         }
         first
     }
@@ -288,7 +291,8 @@ impl<W: Clone> Queues<W> {
         let queue = self.services.get_mut(&service)?;
         let waiter = queue.waiting.get_mut(&ticket)?;
         let is_hinted = std::mem::take(&mut waiter.is_hinted);
-        (waiter.trying, waiter.is_polling) = (false, false);
+        waiter.trying = false;
+        waiter.is_polling = false;
         if waiter.filter == filter {
             return if is_hinted { queue.wake(|other| *other == filter) } else { None };
         }

@@ -271,7 +271,8 @@ impl Driver<'_> {
         let changed = version > self.pushed && (self.is_urgent || !is_large);
         self.relay.is_due |= learned || version > self.pushed;
         if (changed && !is_starting) || (self.relay.is_due && Instant::now() >= self.relay.next) {
-            (self.pushed, self.is_urgent) = (version, false);
+            self.pushed = version;
+            self.is_urgent = false;
             // A push exchanges all changes, so it also serves as a relay.
             match (is_large, is_starting) {
                 (false, _) => self.relay.record_round(Instant::now()),

@@ -59,8 +59,9 @@ impl Netlink {
 
     pub fn bring_up(&self, index: u32) -> io::Result<()> {
         let mut link = LinkMessage::default();
-        (link.header.index, link.header.flags, link.header.change_mask) =
-            (index, LinkFlags::Up, LinkFlags::Up);
+        link.header.index = index;
+        link.header.flags = LinkFlags::Up;
+        link.header.change_mask = LinkFlags::Up;
         self.ask(RouteNetlinkMessage::NewLink(link), NLM_F_ACK).map(drop)
     }
 
@@ -75,8 +76,9 @@ impl Netlink {
     /// Adds an address to an interface on whose link there is no other host.
     pub fn add_address(&self, index: u32, ip: IpAddr, prefix_bits: u8) -> io::Result<()> {
         let mut address = AddressMessage::default();
-        (address.header.family, address.header.prefix_len, address.header.index) =
-            (family(ip), prefix_bits, index);
+        address.header.family = family(ip);
+        address.header.prefix_len = prefix_bits;
+        address.header.index = index;
         address.attributes = vec![AddressAttribute::Local(ip), AddressAttribute::Address(ip)];
         // Duplicate address detection would only cost time.
         address.attributes.extend(ip.is_ipv6().then_some(AddressAttribute::Flags(AddressFlags::Nodad)));
@@ -87,8 +89,9 @@ impl Netlink {
     /// connection of IPv6 comes from it.
     pub fn lease_address(&self, index: u32, ip: IpAddr, prefix_bits: u8, seconds: u32) -> io::Result<()> {
         let mut address = AddressMessage::default();
-        (address.header.family, address.header.prefix_len, address.header.index) =
-            (family(ip), prefix_bits, index);
+        address.header.family = family(ip);
+        address.header.prefix_len = prefix_bits;
+        address.header.index = index;
         let mut lifetime = CacheInfo::default();
         lifetime.ifa_valid = seconds;
         address.attributes = vec![
@@ -185,7 +188,8 @@ impl Netlink {
 
     fn route(&self, to: IpAddr, flags: RouteFlags) -> io::Result<RouteMessage> {
         let mut route = RouteMessage::default();
-        (route.header.address_family, route.header.flags) = (family(to), flags);
+        route.header.address_family = family(to);
+        route.header.flags = flags;
         route.header.destination_prefix_length = if to.is_ipv4() { 32 } else { 128 };
         route.attributes = vec![RouteAttribute::Destination(to.into())];
         let answer = self.ask(RouteNetlinkMessage::GetRoute(route), 0)?;

@@ -138,7 +138,8 @@ impl Direction {
                 return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
             }
             self.unwritten.start += written;
-            (self.needs_flush, self.last_write) = (true, Some(Instant::now()));
+            self.needs_flush = true;
+            self.last_write = Some(Instant::now());
             report(Progress::Bytes(written));
         }
         Poll::Ready(Ok(()))

@@ -96,7 +96,8 @@ impl<B: Body<Data = Bytes> + Unpin> BufferedSource<B> {
         if let Some(BodyTimeout::Timer(idle_timer)) = &mut self.body_timeout
             && idle_timer.exceeded_after_poll(polled.is_ready(), cx)
         {
-            (self.body_timeout, self.timed_out) = (None, true);
+            self.body_timeout = None;
+            self.timed_out = true;
             return Poll::Ready(Some(Err(BodyError::Client)));
         }
         polled.map(|frame| frame.map(|frame| frame.map_err(|_| BodyError::Client)))

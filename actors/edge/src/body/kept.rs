@@ -92,7 +92,8 @@ impl KeptBytes {
 
     /// Lets a new reader start at the beginning.
     pub(super) fn rewind(&mut self) {
-        (self.chunks_read, self.position) = (0, 0);
+        self.chunks_read = 0;
+        self.position = 0;
     }
 
     /// Releases what the reader has taken. The file is released only as a whole.
@@ -104,7 +105,8 @@ impl KeptBytes {
     /// Releases the first `chunks` chunks in memory.
     fn release_memory(&mut self, chunks: usize) {
         let bytes = self.chunks.drain(..chunks).map(|chunk| chunk.len()).sum();
-        (self.memory, self.chunks_read) = (self.memory - bytes, 0);
+        self.memory -= bytes;
+        self.chunks_read = 0;
         if bytes > 0 {
             self.storage.release(bytes);
         }

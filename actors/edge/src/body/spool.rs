@@ -80,7 +80,8 @@ impl Spool {
         self.writing = None;
         Poll::Ready(match written {
             Ok((file, length)) => {
-                (self.file, self.length) = (Some(file), length);
+                self.file = Some(file);
+                self.length = length;
                 Ok(())
             }
             Err(error) => Err(Unwritten { chunk: std::mem::take(&mut self.last_chunk), error }),

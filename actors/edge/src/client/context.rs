@@ -82,7 +82,8 @@ pub(crate) struct RequestContext {
 impl RequestContext {
     /// Records an error for which the proxy generates the response.
     pub(crate) fn fail(&mut self, code: &'static str, text: &str) {
-        (self.code, self.error_text) = (Some(code), Some(bounded(text, MAX_TEXT)));
+        self.code = Some(code);
+        self.error_text = Some(bounded(text, MAX_TEXT));
     }
 
     /// Records that the app's `idle_timeout` ended the response after it had begun.

@@ -236,7 +236,8 @@ impl<S: Stream> MeteredStream<S> {
         let last_request = self.heads.as_ref().map_or(0, HeadScanner::complete_heads);
         if self.half_closed.is_none() && self.is_before_response(last_request) {
             // hyper flushes after each read, which writes the probe.
-            (self.ahead, self.has_probed) = ([&self.ahead, PROBE].concat().into(), true);
+            self.ahead = [&self.ahead, PROBE].concat().into();
+            self.has_probed = true;
         }
         self.half_closed.get_or_insert_with(|| Box::new(HalfClosed::new())).poll_gone(&mut self.stream, cx)
     }
@@ -317,7 +318,8 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for MeteredStream<S> {
         let ended = self.connection.timeouts.ended();
         // With pipelining, the flush that completes a response may include a part of the next one.
         self.has_responded &= self.connection.timeouts.is_busy();
-        (self.answered, self.is_flushed) = (ended, true);
+        self.answered = ended;
+        self.is_flushed = true;
         if self.half_closed.is_some() && !self.awaits_response() {
             // hyper may see the end of the stream now.
             self.half_closed = None;

@@ -128,8 +128,10 @@ impl HeadScanner {
                 ScanState::BeforeHead => match byte {
                     b'\r' | b'\n' => (ScanState::BeforeHead, 1),
                     _ => {
-                        (self.length, self.has_length) = (0, false);
-                        (self.is_chunked, self.names_upgrade) = (false, false);
+                        self.length = 0;
+                        self.has_length = false;
+                        self.is_chunked = false;
+                        self.names_upgrade = false;
                         (ScanState::Line, 0)
                     }
                 },

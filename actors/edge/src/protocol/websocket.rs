@@ -59,7 +59,8 @@ impl FrameTracker {
         self.payload = Some(left);
         if left == 0 {
             self.closed |= self.header[0] & 0x0f == CLOSE;
-            (self.header_len, self.payload) = (0, None);
+            self.header_len = 0;
+            self.payload = None;
         }
         taken
     }

@@ -56,7 +56,8 @@ async fn until_stalled(limit: Duration, frames_read: impl Fn() -> Option<u64>) {
         sleep((limit / CHECKS).min(limit.saturating_sub(last_change.elapsed()))).await;
         let count = frames_read();
         if count.is_none() || count != last_count {
-            (last_count, last_change) = (count, Instant::now());
+            last_count = count;
+            last_change = Instant::now();
         }
     }
 }

@@ -186,7 +186,8 @@ impl Drop for BatchedWriter {
         let mut state = self.pending.lock();
         // The caller has dropped the stream, so an error cannot be reported.
         drop(state.send(&self.pending.send_failed));
-        (state.fd, state.task) = (None, None);
+        state.fd = None;
+        state.task = None;
     }
 }
 
@@ -353,7 +354,8 @@ mod tests {
                     let (now, later) = rest.split_at(size.min(rest.len()));
                     writer.write_all(now).await.unwrap();
                     writer.flush().await.unwrap();
-                    (rest, size) = (later, size * 7 % 5003 + 1);
+                    rest = later;
+                    size = size * 7 % 5003 + 1;
                 }
                 drop(writer);
             };

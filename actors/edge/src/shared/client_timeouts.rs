@@ -179,7 +179,8 @@ impl ClientTimeouts {
             sleep_until(limit.map_or(next, |limit| limit.min(next))).await;
             let progress = self.progress();
             if progress != last_progress {
-                (last_progress, since) = (progress, Instant::now());
+                last_progress = progress;
+                since = Instant::now();
             } else if limit.is_some_and(|limit| limit <= Instant::now()) {
                 return last_progress.0;
             }

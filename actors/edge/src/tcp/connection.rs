@@ -157,7 +157,8 @@ pub(crate) async fn serve(
                 return;
             }
         }
-        (now, cluster_view) = (clock::now(), state.reader.load());
+        now = clock::now();
+        cluster_view = state.reader.load();
     }
 }
 

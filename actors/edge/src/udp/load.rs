@@ -20,12 +20,15 @@ pub(super) struct FlowActivity {
 impl FlowActivity {
     pub(super) fn record_datagram(&mut self, now_ms: u64) {
         self.is_session |= self.is_answered;
-        (self.unanswered, self.last_ms) = (self.unanswered.saturating_add(1), now_ms);
+        self.unanswered = self.unanswered.saturating_add(1);
+        self.last_ms = now_ms;
     }
 
     pub(super) fn record_response(&mut self, now_ms: u64) {
         self.is_session |= self.unanswered == 0;
-        (self.unanswered, self.is_answered, self.last_ms) = (self.unanswered.saturating_sub(1), true, now_ms);
+        self.unanswered = self.unanswered.saturating_sub(1);
+        self.is_answered = true;
+        self.last_ms = now_ms;
     }
 
     pub(super) fn is_session(&self) -> bool {

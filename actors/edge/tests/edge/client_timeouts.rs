@@ -28,8 +28,10 @@ async fn cluster(
     configure: impl Fn(&mut EdgeConfig),
 ) -> (TestCluster, MachineId, SocketAddr) {
     let mut cluster = TestCluster::with(&["iad"], |config| {
-        (config.keep_alive, config.head_timeout) = (LONG_TIMEOUT, LONG_TIMEOUT);
-        (config.body_timeout, config.write_timeout) = (LONG_TIMEOUT, LONG_TIMEOUT);
+        config.keep_alive = LONG_TIMEOUT;
+        config.head_timeout = LONG_TIMEOUT;
+        config.body_timeout = LONG_TIMEOUT;
+        config.write_timeout = LONG_TIMEOUT;
         configure(config);
     });
     let app = cluster.app("hello");
@@ -101,8 +103,9 @@ async fn port_can_have_its_own_headers_read_timeout() {
         "ports":[{"port":80,"handlers":["http"],"http_options":{"headers_read_timeout":1}}]}"#;
     let server = Server::with_handler(|_| text(200, "hello")).await;
     let mut cluster = TestCluster::with(&["iad"], |config| {
-        (config.keep_alive, config.head_timeout, config.body_timeout) =
-            (LONG_TIMEOUT, LONG_TIMEOUT, SHORT_TIMEOUT);
+        config.keep_alive = LONG_TIMEOUT;
+        config.head_timeout = LONG_TIMEOUT;
+        config.body_timeout = SHORT_TIMEOUT;
     });
     let app = cluster.app("hello");
     let own = cluster.dedicated(app);

@@ -393,7 +393,8 @@ async fn machine_that_refuses_connections_is_skipped_for_a_while() {
     assert!((1..=2 + began.elapsed().as_secs()).contains(&retried), "{retried} retries");
     // The next start of the Machine ends this period.
     cluster.change(wrong, |machine| {
-        (machine.state, machine.address) = (MachineState::Stopped, right.address);
+        machine.state = MachineState::Stopped;
+        machine.address = right.address;
     });
     cluster.publish();
     cluster.change(wrong, |machine| machine.state = MachineState::Started);

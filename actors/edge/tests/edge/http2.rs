@@ -302,7 +302,8 @@ async fn idle_or_incomplete_connections_time_out_but_pending_requests_do_not() {
     })
     .await;
     let mut cluster = TestCluster::with(&["iad"], |config| {
-        (config.keep_alive, config.head_timeout) = (Duration::from_millis(300), Duration::from_millis(200));
+        config.keep_alive = Duration::from_millis(300);
+        config.head_timeout = Duration::from_millis(200);
     });
     let app = cluster.app("hello");
     let machine = cluster.machine(0, app, server.address, HTTP);

@@ -14,7 +14,8 @@ async fn body_up_to_the_spool_limit_is_replayed_whole_and_a_longer_one_is_pa01()
     let near = Server::with_service(|_| Box::pin(async { replay("region=lhr") })).await;
     let far = Server::with_handler(|_| text(200, "far")).await;
     let mut cluster = TestCluster::with(&["iad", "lhr"], |config| {
-        (config.replay_spool, config.spool_dir) = (LIMIT as u64, dir.path().into());
+        config.replay_spool = LIMIT as u64;
+        config.spool_dir = dir.path().into();
     });
     let app = cluster.app("hello");
     cluster.machine(0, app, near.address, HTTP);

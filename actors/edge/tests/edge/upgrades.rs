@@ -444,7 +444,8 @@ async fn idle_timeout_closes_upgraded_raw_and_keep_alive_connections() {
 async fn upgraded_connection_is_exempt_from_http_timeouts() {
     let server = echo().await;
     let mut cluster = TestCluster::with(&["iad"], |config| {
-        (config.keep_alive, config.head_timeout) = (Duration::from_millis(100), Duration::from_millis(100));
+        config.keep_alive = Duration::from_millis(100);
+        config.head_timeout = Duration::from_millis(100);
     });
     let app = cluster.app("hello");
     cluster.machine(0, app, server.address, HTTP);

@@ -120,9 +120,12 @@ fn name_matches(pattern: &[char], name: &[char]) -> bool {
             at += 1;
             last_star = Some((at, position));
         } else if let Some(length) = character_matches(&pattern[at..], name[position]) {
-            (at, position) = (at + length, position + 1);
+            at += length;
+            position += 1;
         } else if let Some((after, from)) = last_star {
-            (at, position, last_star) = (after, from + 1, Some((after, from + 1)));
+            at = after;
+            position = from + 1;
+            last_star = Some((after, from + 1));
         } else {
             return false;
         }

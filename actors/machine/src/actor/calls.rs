@@ -93,7 +93,8 @@ impl LiveMachine {
             self.set_cordoned(true);
         }
         if let Err(refusal) = self.feed(myself, Input::Update { settings, launch: !skip_launch, drain }) {
-            (self.stored, self.plan) = (old, old_plan);
+            self.stored = old;
+            self.plan = old_plan;
             return Err(precondition_error(refusal));
         }
         // Clients take the events after this one for those of the new version.
@@ -117,7 +118,8 @@ impl LiveMachine {
         let (json, hash) = canonical(&config)
             .map_err(|error| MachineError::Invalid(format!("it can't be written as JSON: {error}")))?;
         self.stored.config = Arc::new(config);
-        (self.stored.config_json, self.stored.hash) = (json, hash);
+        self.stored.config_json = json;
+        self.stored.hash = hash;
         self.stored.updated_ms = clock::unix_ms();
         Ok(())
     }

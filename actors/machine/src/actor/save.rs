@@ -76,7 +76,9 @@ impl Saver {
         if !self.has_changed || self.is_writing || self.is_deleted {
             return None;
         }
-        (self.has_changed, self.is_writing, self.is_deleted) = (false, true, self.deletes);
+        self.has_changed = false;
+        self.is_writing = true;
+        self.is_deleted = self.deletes;
         self.calls.append(&mut self.next_calls);
         self.tasks.append(&mut self.next_tasks);
         let store = store.clone();

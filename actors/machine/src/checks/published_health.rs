@@ -49,7 +49,8 @@ impl PublishedHealth {
         {
             self.recoveries = 0;
         }
-        (self.is_healthy, self.since) = (healthy, Some(now));
+        self.is_healthy = healthy;
+        self.since = Some(now);
         true
     }
 

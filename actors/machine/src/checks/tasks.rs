@@ -59,7 +59,8 @@ pub(crate) async fn wait_until_listening<F: Future<Output = Vec<SocketAddr>>>(
                 if listen_addresses.is_empty() {
                     wrong_since = None;
                 } else if now.duration_since(since) >= WRONG_ADDRESS_TIMEOUT {
-                    (pause, has_reported) = (LONG_PAUSE, true);
+                    pause = LONG_PAUSE;
+                    has_reported = true;
                     let listen_addresses: BTreeSet<String> =
                         listen_addresses.iter().map(ToString::to_string).collect();
                     let listen_addresses = listen_addresses.into_iter().collect::<Vec<_>>().join(", ");
@@ -70,7 +71,8 @@ pub(crate) async fn wait_until_listening<F: Future<Output = Vec<SocketAddr>>>(
                 }
             }
             if !has_reported && now >= deadline {
-                (pause, has_reported) = (LONG_PAUSE, true);
+                pause = LONG_PAUSE;
+                has_reported = true;
                 let advice = advice(&upstream, port, address).await;
                 report(Err(format!(
                     "nothing accepts connections for port {port} within {} ms of the start; {advice}; see its log",

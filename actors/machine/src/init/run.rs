@@ -153,7 +153,8 @@ impl Supervisor {
         let (signal, next, wait) = match step {
             StopStep::Signal => {
                 // A suspended process would not get the signal.
-                (self.is_suspended, self.is_stopped_by_fault) = (false, false);
+                self.is_suspended = false;
+                self.is_stopped_by_fault = false;
                 self.stop_or_continue();
                 let signal = Signal::try_from(self.launch.kill_signal).unwrap_or(Signal::SIGTERM);
                 (signal, StopStep::Terminate, Duration::from_millis(self.launch.kill_timeout_ms))

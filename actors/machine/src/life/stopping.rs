@@ -67,7 +67,8 @@ impl Lifecycle {
         self.last_run += 1;
         let run = self.last_run;
         // The Machine was restored as stopped, and returns to the state that it had.
-        (self.run, self.state) = (Some(run), S::Stopping);
+        self.run = Some(run);
+        self.state = S::Stopping;
         let change = StateChange { kind: "stop", state: self.state, source: Source::Node, request: None };
         out.extend([Effect::Changed(change), Effect::Reclaim { run }, Effect::Resume { run }]);
         self.signal(now, self.settings.kill_signal, self.settings.kill_timeout, out);

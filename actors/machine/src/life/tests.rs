@@ -69,11 +69,13 @@ impl Simulation {
                     assert!(self.run.is_none(), "two runs at once");
                     assert!(!self.forgotten, "launched after it was destroyed");
                     self.run = Some((run, false));
-                    (self.frozen, self.waits_idle) = (false, false);
+                    self.frozen = false;
+                    self.waits_idle = false;
                 }
                 Effect::Reclaim { run } => {
                     assert!(self.run.is_none(), "two runs at once");
-                    (self.run, self.frozen) = (Some((run, false)), true);
+                    self.run = Some((run, false));
+                    self.frozen = true;
                 }
                 Effect::Suspend { run } => {
                     assert_eq!((self.run, self.frozen), (Some((run, false)), false));

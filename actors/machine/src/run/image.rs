@@ -105,7 +105,8 @@ impl ImageSource {
     ) -> Result<(), String> {
         let (program, args) =
             image::command(&self.config, &prepared.process).map_err(|error| error.to_string())?;
-        (launch.process.program, launch.process.args) = (Program::Named(program), args);
+        launch.process.program = Program::Named(program);
+        launch.process.args = args;
         if let ImageUsers::AsDirectory(_) = self.users {
             return Ok(());
         }

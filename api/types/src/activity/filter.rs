@@ -83,7 +83,8 @@ mod tests {
     #[test]
     fn all_conditions_of_a_filter_must_hold() {
         let mut failed = record(1, 502, SmallVec::new());
-        (failed.ended.code, failed.ended.took_us) = (Some("PU02".into()), 250_000);
+        failed.ended.code = Some("PU02".into());
+        failed.ended.took_us = 250_000;
         let filter = |status: &str, code: Option<&str>, app: &str, min_ms: u64| RequestFilter {
             app: Some(app.parse().unwrap()),
             region: Some("iad".parse().unwrap()),

@@ -51,7 +51,8 @@ impl Sums {
                 let seconds = lower + (upper - lower) * ((rank - below) / count).clamp(0.0, 1.0);
                 return Some((seconds * 1e4).round() / 10.0);
             }
-            (below, lower) = (below + count, upper);
+            below += count;
+            lower = upper;
         }
         None
     }

@@ -178,7 +178,8 @@ impl World {
             && machine.state != MachineState::Started
         {
             machine.incarnation += 1;
-            (machine.state, machine.since) = (MachineState::Starting, now);
+            machine.state = MachineState::Starting;
+            machine.since = now;
             self.schedule.after(START_TIME, Event::ProcessChanged(number, id, machine.incarnation));
         }
         self.publish_state(number, id);
@@ -201,7 +202,8 @@ impl World {
         } else {
             return;
         };
-        (machine.state, machine.since) = (next, now);
+        machine.state = next;
+        machine.since = now;
         self.publish_state(number, id);
         if next == MachineState::Stopped {
             self.fail_requests(number, id);
@@ -232,7 +234,8 @@ impl World {
                 machine.should_run = false;
                 if matches!(machine.state, MachineState::Started | MachineState::Starting) {
                     machine.incarnation += 1;
-                    (machine.state, machine.since) = (MachineState::Stopping, now);
+                    machine.state = MachineState::Stopping;
+                    machine.since = now;
                     self.schedule.after(STOP_TIME, Event::ProcessChanged(number, id, machine.incarnation));
                 }
             }
@@ -242,7 +245,8 @@ impl World {
             Change::Recover => machine.healthy = true,
             Change::Crash if machine.state == MachineState::Started => {
                 machine.incarnation += 1;
-                (machine.state, machine.since) = (MachineState::Stopped, now);
+                machine.state = MachineState::Stopped;
+                machine.since = now;
                 self.publish_state(number, id);
                 self.fail_requests(number, id);
                 self.boot(number, id);

@@ -29,7 +29,8 @@ impl World {
     /// Starts the demand reports for new needs of an edge's requests.
     pub(super) fn start_demand_reports(&mut self, edge: NodeNumber) {
         let Some(node) = self.nodes.get(&edge) else { return };
-        let (new_keys, Some(incarnation)) = (node.demands.take_new_keys(), node.incarnation) else { return };
+        let new_keys = node.demands.take_new_keys();
+        let Some(incarnation) = node.incarnation else { return };
         for key in new_keys {
             self.schedule.after(0, Event::SendDemand(edge, incarnation, key, true));
         }
@@ -226,7 +227,8 @@ impl World {
         let Some(machine) = node.machines.get_mut(&id) else { return };
         machine.should_run = false;
         machine.incarnation += 1;
-        (machine.state, machine.since) = (MachineState::Stopping, now);
+        machine.state = MachineState::Stopping;
+        machine.since = now;
         machine.stop_reply = Some((from, round, sequence));
         self.schedule.after(STOP_TIME, Event::ProcessChanged(number, id, machine.incarnation));
         self.publish_state(number, id);

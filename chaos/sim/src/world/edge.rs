@@ -132,7 +132,8 @@ impl World {
             // Only the first Machine that serves the request returns a replay instruction.
             instruction: client.instruction.clone().filter(|_| open_request.routing.replays() == 0),
         };
-        (open_request.open, open_request.attempt_start) = (Some(open.clone()), now);
+        open_request.open = Some(open.clone());
+        open_request.attempt_start = now;
         let incarnation = node.incarnation;
         if connected {
             self.send(edge, to, Packet::Open(open), 0);
@@ -167,7 +168,8 @@ impl World {
             if let Some(attempt) =
                 open_request.attempt.as_mut().filter(|attempt| attempt.node == peer && !attempt.sent)
             {
-                (attempt.sent, attempt.incarnation) = (true, incarnation);
+                attempt.sent = true;
+                attempt.incarnation = incarnation;
                 opens.extend(open_request.open.clone());
             }
         }

@@ -21,7 +21,8 @@ impl World {
         let Some(node) = self.nodes.get_mut(&number).filter(|node| node.incarnation.is_none()) else {
             return;
         };
-        (node.incarnation, node.resumed) = (Some(incarnation), now);
+        node.incarnation = Some(incarnation);
+        node.resumed = now;
         node.draining.store(false, Ordering::Relaxed);
         let rng = self.seed.child(&format!("gossip {number} {incarnation}"));
         let machines: Vec<MachineId> = node.machines.keys().copied().collect();

@@ -63,7 +63,8 @@ fn machine_is_becoming_ready_from_its_start_until_it_is_healthy() {
     let mut is_becoming_ready = |change: fn(&mut MachineRecord)| {
         version += 1;
         let mut record = MachineRecord::clone(&record(5, 1, 0, true));
-        (record.healthy, record.changed_ms) = (false, 10);
+        record.healthy = false;
+        record.changed_ms = 10;
         change(&mut record);
         cluster_view = fold_one(&cluster_view, node(1, version, true, vec![Arc::new(record)]));
         cluster_view.machine(MachineId::from_bits(5)).unwrap().is_becoming_ready()
@@ -90,7 +91,8 @@ fn state_begins_with_a_restart_and_not_with_a_new_record() {
         (300, LoadClass::SoftToHard, 2, 300),
     ] {
         let mut record = MachineRecord::clone(&record(5, 1, 0, true));
-        (record.load, record.changed_ms) = (load, changed_ms);
+        record.load = load;
+        record.changed_ms = changed_ms;
         let nodes = vec![node(1, now_ms, true, vec![Arc::new(record)])];
         cluster_view = fold(&cluster_view, Changes { now_ms, nodes, ..Changes::default() });
         let machine = &cluster_view.nodes[&NodeNumber(1)].machines[&MachineId::from_bits(5)];
@@ -117,7 +119,9 @@ fn restarted_machine_is_becoming_ready_only_if_it_was_healthy_before() {
         );
         for (version, (state, healthy)) in (1..).zip(states) {
             let mut record = MachineRecord::clone(&record(5, 1, 0, true));
-            (record.state, record.healthy, record.changed_ms) = (*state, *healthy, version);
+            record.state = *state;
+            record.healthy = *healthy;
+            record.changed_ms = version;
             cluster_view = fold_one(&cluster_view, node(1, version, true, vec![Arc::new(record)]));
         }
         assert_eq!(
@@ -139,7 +143,8 @@ fn machine_in_a_crash_loop_is_expected_to_become_ready_only_three_times() {
         let mut record = MachineRecord::clone(&record(5, 1, 0, true));
         let ends = version % 2 == 0;
         record.state = if ends { MachineState::Restarting } else { MachineState::Started };
-        (record.healthy, record.changed_ms) = (version == 1, version);
+        record.healthy = version == 1;
+        record.changed_ms = version;
         cluster_view = fold_one(&cluster_view, node(1, version, true, vec![Arc::new(record)]));
         results.extend(
             ends.then_some(cluster_view.machine(MachineId::from_bits(5)).unwrap().is_becoming_ready()),

@@ -262,7 +262,8 @@ proptest! {
                     let idle = model.iter().position(|waiter| !waiter.trying);
                     let polling = model[..idle.unwrap_or(0)].iter_mut().find(|waiter| waiter.is_polling);
                     let expected = if let Some(polling) = polling {
-                        (polling.is_polling, polling.is_hinted) = (false, true);
+                        polling.is_polling = false;
+polling.is_hinted = true;
                         HintResult::AlreadyPolling
                     } else {
                         next_idle(&mut model, None).map_or(HintResult::NoWaiter, HintResult::Next)

@@ -35,7 +35,8 @@ impl<S: EdgeResources> Routing<S> {
     /// Applies the client's choice of regions and Machines to the constraint.
     pub(super) fn apply_selection(&mut self, app: &AppView, selection: ClientSelection) {
         let ClientSelection { machine, only, prefer } = selection;
-        (self.route.constraint.regions, self.route.constraint.prefer) = (only, prefer);
+        self.route.constraint.regions = only;
+        self.route.constraint.prefer = prefer;
         match machine {
             None => {}
             Some(client_selection::SelectedMachine::Prefer(machine)) => self.prefer(app, &machine),
@@ -98,7 +99,8 @@ impl<S: EdgeResources> Routing<S> {
             named.unavailable = machine.map(|machine| machine.to_string().into());
         }
         named.choice = MachineChoice::Require;
-        (self.tries.relay_state, self.refusals.by_full_machines) = (RelayState::Allowed, 0);
+        self.tries.relay_state = RelayState::Allowed;
+        self.refusals.by_full_machines = 0;
         self.log_preferred_unavailable(inputs);
         self.stop_waiting();
         true
@@ -134,7 +136,8 @@ impl<S: EdgeResources> Routing<S> {
         };
         let next_pause = FORCED_PAUSES.get(usize::from(*tries)).filter(|next_pause| **next_pause < left);
         let Some(next_pause) = next_pause else { return false };
-        (*tries, *pause) = (*tries + 1, Some(*next_pause));
+        *tries += 1;
+        *pause = Some(*next_pause);
         self.route.constraint.exclude.clear();
         self.refusals.machines.clear();
         self.refusals.available_soon.clear();

@@ -102,7 +102,9 @@ impl<S: EdgeResources> Routing<S> {
         );
         let Some(app) = inputs.cluster_view.apps.get(&origin) else { return false };
         self.route_to(origin, Default::default());
-        (self.replay.rewrite, self.replay.fallback, self.replay.count) = (None, None, 0);
+        self.replay.rewrite = None;
+        self.replay.fallback = None;
+        self.replay.count = 0;
         self.apply_selection(app, selection);
         true
     }

@@ -72,7 +72,8 @@ impl<S: EdgeResources> Routing<S> {
         self.leave_queue();
         // The Machine responded, so the replay that led to it succeeded. Its timeout does not apply to the
         // next.
-        (self.replay.fallback, self.replay.until) = (None, None);
+        self.replay.fallback = None;
+        self.replay.until = None;
         let source_rewrite = self.replay.rewrite.take();
         let Some(app) = inputs.cluster_view.apps.get(&self.route.app) else {
             self.ended = Some(RoutingError::new(Cause::NoMachine, ErrorCode::PR01));
@@ -258,7 +259,9 @@ impl<S: EdgeResources> Routing<S> {
         rewrite.set_replay_failed(&fallback_target.failed_header(last_attempt, reason, elapsed), reason);
         self.route_to(fallback_target.app, Default::default());
         self.return_to(fallback_target.source, fallback_target.fallback);
-        (self.replay.rewrite, self.replay.count, self.replay.until) = (Some(rewrite), replays, None);
+        self.replay.rewrite = Some(rewrite);
+        self.replay.count = replays;
+        self.replay.until = None;
         self.deadline = (self.arrival.began_at + self.arrival.timeouts.route).max(inputs.now + MIN_TIME);
         true
     }

@@ -100,7 +100,8 @@ async fn dead_peer_on_demand_loses_its_connection_and_is_not_suspect_after_its_r
     let [a, b] = [1, 2].map(|node| {
         let identity = cluster.identity(node);
         cluster.start(identity, |config| {
-            (config.probe_idle, config.idle_timeout) = (DEADLINE * 2, Duration::from_secs(1));
+            config.probe_idle = DEADLINE * 2;
+            config.idle_timeout = Duration::from_secs(1);
         })
     });
     for node in [&a, &b] {

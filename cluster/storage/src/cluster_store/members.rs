@@ -266,7 +266,8 @@ async fn control_elections(
         };
         let view = RaftView::of(&raft.metrics());
         if view.learners.contains(&view.me) && !view.leads {
-            (leader_is_silent, was_allowed) = (false, false);
+            leader_is_silent = false;
+            was_allowed = false;
             rest_while_learner(raft).await;
             continue;
         }

@@ -67,7 +67,9 @@ fn port_numbers(
     let is_complete = [&single, &start, &end].into_iter().flatten().all(|(port, _)| port.is_some());
     let first = single.as_ref().or(start.as_ref()).or(end.as_ref()).map(|(_, item)| item.clone());
     let number = |side: Option<(Option<u16>, Item<'_>)>| side.and_then(|(port, _)| port);
-    (port.port, port.start_port, port.end_port) = (number(single), number(start), number(end));
+    port.port = number(single);
+    port.start_port = number(start);
+    port.end_port = number(end);
     // An invalid number has been reported already, and the others do not define a range.
     let Some(item) = first.filter(|_| is_complete) else { return };
     let range = port.range();

@@ -257,7 +257,8 @@ fn last_lines(lines: Vec<Value>, free_bytes: &mut usize) -> Vec<Value> {
             let length = line["message"].as_str().map_or(0, str::len);
             let is_kept = *count < MAX_LINES && length <= *free_bytes;
             if is_kept {
-                (*count, *free_bytes) = (*count + 1, *free_bytes - length);
+                *count += 1;
+                *free_bytes -= length;
             }
             is_kept
         })

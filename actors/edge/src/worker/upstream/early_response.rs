@@ -31,7 +31,8 @@ impl<S, G> EarlyResponseStream<S, G> {
 
     /// Lets writes fail from now on, because the connection no longer carries HTTP.
     pub(crate) fn report_write_errors(&mut self) {
-        (self.is_closed, self.masks_errors) = (false, false);
+        self.is_closed = false;
+        self.masks_errors = false;
     }
 
     /// Replaces the error of a closed connection by `success`.

@@ -178,7 +178,8 @@ impl MountPoints {
             }
         }
         if step.place == Place::Host {
-            (step.directory, step.place) = (self.replace_by_copy(&step.directory)?, Place::Own);
+            step.directory = self.replace_by_copy(&step.directory)?;
+            step.place = Place::Own;
         }
         mkdirat(&step.directory, name, Mode::from_bits_truncate(0o755))?;
         if let Some(RunAs { uid, gid }) = self.user.filter(|_| step.place == Place::Volume) {

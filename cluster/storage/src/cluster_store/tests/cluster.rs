@@ -134,7 +134,8 @@ async fn returning_voter_does_not_disturb_the_leader() {
 async fn default_timeouts_fit_the_longest_distance() {
     let (cluster, cluster_stores) = Cluster::start_tuned(3, |config| {
         let defaults = ClusterStoreConfig::new(config.node, config.path.clone());
-        (config.heartbeat, config.election) = (defaults.heartbeat, defaults.election);
+        config.heartbeat = defaults.heartbeat;
+        config.election = defaults.election;
     })
     .await;
     let before = until(&cluster_stores[1], |s| s.leader.is_some()).await;
