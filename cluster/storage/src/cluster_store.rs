@@ -38,7 +38,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
-pub use candidacy::{CHECK_INTERVAL, ElectionGuard};
+use candidacy::ElectionGuard;
 use comparison::Comparison;
 pub use config::{ClusterStoreConfig, ClusterStoreError};
 use freshness::Freshness;

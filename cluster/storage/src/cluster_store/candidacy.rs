@@ -7,12 +7,12 @@
 use std::time::Duration;
 
 /// The interval at which a voter checks whether it may start an election.
-pub const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+pub(super) const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Counts the intervals in which a voter heard no leader. A suspended process makes no checks, so
 /// the time of its suspension does not count as silence of the leader.
 #[derive(Debug, Clone)]
-pub struct ElectionGuard {
+pub(super) struct ElectionGuard {
     /// The number of consecutive silent checks after which the voter may start an election.
     silent_limit: u32,
     leader_messages: u64,
@@ -24,7 +24,7 @@ pub struct ElectionGuard {
 impl ElectionGuard {
     /// Makes the state of a voter that has just started. `lease` is the time without a message from
     /// a leader after which the voter may start an election.
-    pub fn new(lease: Duration) -> Self {
+    pub(super) fn new(lease: Duration) -> Self {
         let silent_limit = lease.as_millis().div_ceil(CHECK_INTERVAL.as_millis());
         Self { silent_limit: u32::try_from(silent_limit).unwrap_or(u32::MAX), leader_messages: 0, silent: 0 }
     }
@@ -32,7 +32,7 @@ impl ElectionGuard {
     /// Makes one check; call it every [`CHECK_INTERVAL`]. `leader_messages` is the number of messages accepted
     /// from leaders since the start. `reached` has the number of reachable voters, this voter included,
     /// and the number of all voters. Returns whether the voter may start an election until the next check.
-    pub fn check(&mut self, leader_messages: u64, reached: Option<(usize, usize)>) -> bool {
+    pub(super) fn check(&mut self, leader_messages: u64, reached: Option<(usize, usize)>) -> bool {
         let leader_heard = std::mem::replace(&mut self.leader_messages, leader_messages) != leader_messages;
         // A single voter disturbs no leader.
         let Some((reached, voters)) = reached.filter(|(_, voters)| *voters > 1) else { return true };
