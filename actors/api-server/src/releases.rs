@@ -25,7 +25,6 @@ use skein_model::{NodeName, TokenId};
 use skein_node::ApiTask;
 use skein_releases::record::{AppReport, Request, next_number};
 use skein_releases::{TargetError, controller, driver};
-use skein_storage::cluster_store::ClusterStore as _;
 
 use self::fleet::NodeFleet;
 use self::host::NodeHost;

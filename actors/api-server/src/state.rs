@@ -6,7 +6,6 @@ use std::time::Duration;
 use axum::Router;
 use skein_model::facts::{Command, Facts, Outcome};
 use skein_node::NodeHandle;
-use skein_storage::cluster_store::ClusterStore as _;
 use tokio_util::task::TaskTracker;
 
 use crate::error::ApiError;

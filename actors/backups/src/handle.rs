@@ -18,7 +18,7 @@ use skein_locks::Locks;
 use skein_machine::Machines;
 use skein_model::facts::{BackupPlan, Command, DISKS_LEVEL, Facts, Volume};
 use skein_model::{NodeNumber, VolumeId};
-use skein_storage::cluster_store::RaftStore;
+use skein_storage::cluster_store::ClusterStore;
 
 use crate::cipher::PublicKey;
 use crate::error::BackupError;
@@ -39,7 +39,7 @@ pub struct BackupsConfig {
     /// The directory for the keys of the repositories of this node's volumes.
     pub keys_directory: PathBuf,
     pub data_key: DataKey,
-    pub cluster_store: RaftStore,
+    pub cluster_store: ClusterStore,
     pub backhaul: Backhaul,
     pub reader: ClusterViewReader,
     pub machines: Machines,

@@ -24,7 +24,7 @@ use skein_model::facts::{
 };
 use skein_model::{AppId, HostName, NodeNumber, Random as _};
 use skein_progress as progress;
-use skein_storage::cluster_store::{ClusterStore as _, ProposeError, RaftStore};
+use skein_storage::cluster_store::{ClusterStore, ProposeError};
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -56,7 +56,7 @@ pub type Barrier = Arc<dyn Fn() -> BoxFuture<'static, Result<(), String>> + Send
 pub struct Orderer {
     config: AcmeConfig,
     node: NodeNumber,
-    cluster_store: RaftStore,
+    cluster_store: ClusterStore,
     resolver: Resolver,
     data_key: DataKey,
     barrier: Barrier,
@@ -85,7 +85,7 @@ impl Orderer {
     pub fn new(
         config: AcmeConfig,
         node: NodeNumber,
-        cluster_store: RaftStore,
+        cluster_store: ClusterStore,
         resolver: Resolver,
         data_key: DataKey,
         barrier: Barrier,

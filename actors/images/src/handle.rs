@@ -13,7 +13,7 @@ use skein_model::facts::Facts;
 use skein_model::image::{Digest, PullProgress};
 use skein_model::suspicion::Proximity as _;
 use skein_model::{AppId, NodeNumber, OrgId};
-use skein_storage::cluster_store::RaftStore;
+use skein_storage::cluster_store::ClusterStore;
 use tokio_util::task::TaskTracker;
 
 use crate::blobs::{BlobStore, create_private};
@@ -28,7 +28,7 @@ pub struct ImagesConfig {
     pub node: NodeNumber,
     /// Created if it is missing.
     pub directory: PathBuf,
-    pub cluster_store: RaftStore,
+    pub cluster_store: ClusterStore,
     pub backhaul: Backhaul,
     pub reader: ClusterViewReader,
     pub mirrors: Mirrors,

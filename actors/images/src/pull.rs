@@ -12,7 +12,6 @@ use skein_model::facts::{Command, Image};
 use skein_model::image::{Blob, Digest, PullProgress};
 use skein_model::suspicion::Proximity as _;
 use skein_model::{AppId, NodeNumber, OrgId};
-use skein_storage::cluster_store::ClusterStore as _;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::blobs::digest_of;

@@ -19,7 +19,7 @@ use skein_model::region::Regions;
 use skein_model::wire::Query;
 use skein_progress as progress;
 use skein_routing::explain::Cursor;
-use skein_storage::cluster_store::RaftStore;
+use skein_storage::cluster_store::ClusterStore;
 use tokio::sync::{Notify, watch};
 use tokio::task::{self, JoinSet};
 use tokio::time::MissedTickBehavior;
@@ -50,7 +50,7 @@ pub(crate) struct ActivitySources {
     pub(crate) reader: ClusterViewReader,
     pub(crate) backhaul: Backhaul,
     pub(crate) peers: Arc<Peers>,
-    pub(crate) cluster_store: RaftStore,
+    pub(crate) cluster_store: ClusterStore,
     pub(crate) regions: Arc<Regions>,
     pub(crate) events: Events,
 }

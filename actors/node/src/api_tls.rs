@@ -21,7 +21,7 @@ use skein_descriptors::{DescriptorShortage, DescriptorUse};
 use skein_http::ServerOptions;
 use skein_model::HostName;
 use skein_model::facts::Entrance;
-use skein_storage::cluster_store::RaftStore;
+use skein_storage::cluster_store::ClusterStore;
 use skein_supervise::TaskGroup;
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsAcceptor;
@@ -37,7 +37,7 @@ const MAX_PER_CLIENT: usize = 256;
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 struct Certificates {
-    cluster_store: RaftStore,
+    cluster_store: ClusterStore,
     data_key: DataKey,
     public_name: Option<HostName>,
     public: ClusterCertificates,

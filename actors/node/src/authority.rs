@@ -9,7 +9,7 @@ use skein_cluster::identity::DataKey;
 use skein_model::NodeNumber;
 use skein_model::facts::{Command, Refusal};
 use skein_progress as progress;
-use skein_storage::cluster_store::{ClusterStore as _, ProposeError, RaftStore};
+use skein_storage::cluster_store::{ClusterStore, ProposeError};
 use tokio_util::sync::CancellationToken;
 
 /// The pause before the leader retries, and before a node checks again whether it is the leader.
@@ -36,7 +36,7 @@ pub(super) fn create_private_command(data_key: &DataKey) -> Result<Command, Root
 
 /// Creates the CAs that the cluster lacks because an older version founded it. Runs until cancelled.
 pub(super) async fn run(
-    cluster_store: RaftStore,
+    cluster_store: ClusterStore,
     own: NodeNumber,
     (saved, data_key): (Option<PathBuf>, DataKey),
     cancel: CancellationToken,
@@ -79,7 +79,7 @@ pub(super) async fn run(
     cancel.cancelled().await;
 }
 
-async fn create_authority(cluster_store: &RaftStore, command: Result<Command, RootError>) {
+async fn create_authority(cluster_store: &ClusterStore, command: Result<Command, RootError>) {
     let command = match command.inspect_err(|error| progress::failed(error)) {
         Ok(command) => command,
         Err(error) => return tracing::error!(%error, "a CA for apps could not be created"),

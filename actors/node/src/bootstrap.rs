@@ -11,7 +11,7 @@ use skein_cluster::join::{self, JoinArgs};
 use skein_entropy::Entropy;
 use skein_model::OrgId;
 use skein_model::facts::{Command, NEWEST_LEVEL, Settings};
-use skein_storage::cluster_store::RaftStore;
+use skein_storage::cluster_store::ClusterStore;
 use skein_storage::database;
 
 use super::config::NodeConfig;
@@ -93,7 +93,7 @@ pub(super) async fn obtain_identity(
 
 /// Writes the first entries of the cluster store, or resumes that after a crash. Each step is carried out once.
 pub(super) async fn write_first_entries(
-    cluster_store: &RaftStore,
+    cluster_store: &ClusterStore,
     identity: &Identity,
     config: &NodeConfig,
     backhaul: SocketAddr,

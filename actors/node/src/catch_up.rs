@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use skein_cluster::barrier::BarrierPeers;
 use skein_model::{NodeLabel, NodeNumber};
-use skein_storage::cluster_store::{ClusterStore as _, ProposeError, RaftStore};
+use skein_storage::cluster_store::{ClusterStore, ProposeError};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout_at};
 
@@ -36,7 +36,7 @@ pub(super) enum CatchUpError {
 #[derive(Clone)]
 pub(super) struct CatchUp {
     own: NodeNumber,
-    cluster_store: RaftStore,
+    cluster_store: ClusterStore,
     peers: Arc<dyn BarrierPeers>,
     last: Arc<Mutex<Option<LeaderRequest>>>,
 }
@@ -49,7 +49,7 @@ struct LeaderRequest {
 
 impl CatchUp {
     /// `own` is this node; `peers` asks the leader.
-    pub(super) fn new(own: NodeNumber, cluster_store: RaftStore, peers: Arc<dyn BarrierPeers>) -> Self {
+    pub(super) fn new(own: NodeNumber, cluster_store: ClusterStore, peers: Arc<dyn BarrierPeers>) -> Self {
         Self { own, cluster_store, peers, last: Arc::default() }
     }
 

@@ -10,7 +10,7 @@ use skein_machine::Machines;
 use skein_model::NodeNumber;
 use skein_model::key::NodeRecord;
 use skein_model::wire::NodeVersions;
-use skein_storage::cluster_store::RaftStore;
+use skein_storage::cluster_store::ClusterStore;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -22,7 +22,7 @@ pub struct Convergence {
     pub(crate) machines: Machines,
     pub(crate) gossip: Gossip,
     pub(crate) record: watch::Sender<NodeRecord>,
-    pub(crate) cluster_store: RaftStore,
+    pub(crate) cluster_store: ClusterStore,
     pub(crate) backhaul: Backhaul,
     pub(crate) reader: ClusterViewReader,
 }

@@ -13,7 +13,7 @@ use skein_model::disk::{DiskReport, VolumeSizes};
 use skein_model::facts::{DISKS_LEVEL, Facts};
 use skein_model::{AppId, NodeNumber};
 use skein_progress as progress;
-use skein_storage::cluster_store::RaftStore;
+use skein_storage::cluster_store::ClusterStore;
 use skein_storage::database::MIN_FREE_SPACE;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
@@ -52,7 +52,7 @@ impl FreeSpace {
 pub(crate) struct DiskWatch {
     pub(crate) data_dir: PathBuf,
     pub(crate) machines: Machines,
-    pub(crate) cluster_store: RaftStore,
+    pub(crate) cluster_store: ClusterStore,
     pub(crate) gossip: Gossip,
     pub(crate) own: NodeNumber,
     pub(crate) reader: ClusterViewReader,

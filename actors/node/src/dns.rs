@@ -10,7 +10,7 @@ use skein_dns::{Dns, DnsClient, DnsConfig, DnsServer, Sockets, Upstream};
 use skein_model::facts::Facts;
 use skein_model::sampling::Sampling;
 use skein_model::{NetworkId, RegionCode};
-use skein_storage::cluster_store::{ClusterStore as _, RaftStore};
+use skein_storage::cluster_store::ClusterStore;
 use socket_keeper::KeptSockets;
 
 use super::config::DnsSettings;
@@ -43,7 +43,7 @@ impl BoundSockets {
     }
 
     /// Passes the sockets to the DNS actor. Queries wait in the kernel until then.
-    pub(super) async fn serve(self, server: DnsServer, cluster_store: RaftStore) {
+    pub(super) async fn serve(self, server: DnsServer, cluster_store: ClusterStore) {
         let Self { private, public } = self;
         if let Some(public) = public {
             tracing::info!(
@@ -96,7 +96,7 @@ pub(super) fn server(
 }
 
 /// The default network of the organization `personal`, once the cluster store has it.
-async fn default_network(cluster_store: RaftStore) -> Option<NetworkId> {
+async fn default_network(cluster_store: ClusterStore) -> Option<NetworkId> {
     let mut states = cluster_store.watch();
     let found = states.wait_for(|(_, state)| find_default_network(state).is_some()).await.ok()?.clone();
     find_default_network(&found.1)

@@ -15,7 +15,7 @@ use skein_model::edge_tracker::EdgeTracker;
 use skein_model::edges::{EdgeReport, Route, Unready};
 use skein_model::facts::OPERATIONS_LEVEL;
 use skein_progress as progress;
-use skein_storage::cluster_store::{ClusterStore as _, RaftStore};
+use skein_storage::cluster_store::ClusterStore;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -60,7 +60,7 @@ pub(crate) struct EdgeParts {
     pub(crate) number: NodeNumber,
     pub(crate) config: Arc<NodeConfig>,
     pub(crate) readiness: Readiness,
-    pub(crate) cluster_store: RaftStore,
+    pub(crate) cluster_store: ClusterStore,
     pub(crate) gossip: Gossip,
     pub(crate) edges: EdgeState,
     pub(crate) dns: Dns,

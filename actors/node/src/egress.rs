@@ -26,7 +26,7 @@ use skein_model::isolation::Isolation;
 use skein_model::wire::{EgressOffer, OutboundDatagrams};
 use skein_model::{AppId, MachineId, NodeNumber, Random as _};
 use skein_splice::Stream;
-use skein_storage::cluster_store::{ClusterStore as _, RaftStore};
+use skein_storage::cluster_store::ClusterStore;
 use skein_wireguard::UdpFlow;
 
 use super::outside_address;
@@ -41,7 +41,7 @@ const ELSEWHERE: Ipv6Addr = Ipv6Addr::new(0x3fff, 0, 0, 0, 0, 0, 0, 1);
 #[derive(Clone)]
 pub struct Egress {
     pub(super) own: NodeNumber,
-    pub(super) cluster_store: RaftStore,
+    pub(super) cluster_store: ClusterStore,
     pub(super) backhaul: Backhaul,
     /// The addresses of this server that apps can get: `egress_addresses` in the configuration.
     pub(super) pool: Arc<[AddressPair]>,

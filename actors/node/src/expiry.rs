@@ -12,7 +12,7 @@ use skein_cluster::identity::{Identity, expires_at_ms};
 use skein_model::facts::{Facts, Source};
 use skein_model::{HostName, NodeNumber};
 use skein_progress as progress;
-use skein_storage::cluster_store::RaftStore;
+use skein_storage::cluster_store::ClusterStore;
 use tokio_util::sync::CancellationToken;
 
 /// The interval between checks of the certificates of host names.
@@ -84,7 +84,7 @@ fn warn_about_node_certificates(identity: &Identity, now_ms: u64) {
 }
 
 /// Checks the certificates until cancelled.
-pub(super) async fn run(cluster_store: RaftStore, identity: Arc<Identity>, cancel: CancellationToken) {
+pub(super) async fn run(cluster_store: ClusterStore, identity: Arc<Identity>, cancel: CancellationToken) {
     tokio::select! {
         () = cancel.cancelled() => {}
         never = check_node_certificates(&identity) => match never {},
@@ -106,7 +106,7 @@ async fn check_node_certificates(identity: &Identity) -> Infallible {
     }
 }
 
-async fn check_host_certificates(cluster_store: &RaftStore, own: NodeNumber) -> Infallible {
+async fn check_host_certificates(cluster_store: &ClusterStore, own: NodeNumber) -> Infallible {
     let mut warned = LastWarnings::default();
     let mut ticks = tokio::time::interval(CHECK_INTERVAL);
     loop {

@@ -10,7 +10,7 @@ use skein_cluster::publish::PublishStatus;
 use skein_dns::DnsServer;
 use skein_machine::Machines;
 use skein_model::node_faults::NodeFaults;
-use skein_storage::cluster_store::RaftStore;
+use skein_storage::cluster_store::ClusterStore;
 use skein_storage::store::Store;
 
 use super::stall::Stall;
@@ -19,7 +19,7 @@ use super::stall::Stall;
 pub struct InjectedFaults {
     /// The database of the node's Machines.
     pub(super) store: Store,
-    pub(super) cluster_store: RaftStore,
+    pub(super) cluster_store: ClusterStore,
     pub(super) gossip: Gossip,
     pub(super) dns: DnsServer,
     pub(super) machines: Machines,

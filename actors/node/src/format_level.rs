@@ -7,7 +7,7 @@ use skein_model::facts::{Command, Facts, NEWEST_LEVEL};
 use skein_model::wire::Query;
 use skein_model::{NodeNumber, codec};
 use skein_progress as progress;
-use skein_storage::cluster_store::{ClusterStore as _, RaftStore};
+use skein_storage::cluster_store::ClusterStore;
 use tokio_util::sync::CancellationToken;
 
 /// The pause before nodes are asked again, and before a node checks again whether it is the leader.
@@ -16,7 +16,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Raises the level whenever this node is the leader, until cancelled.
 pub(super) async fn run(
-    cluster_store: RaftStore,
+    cluster_store: ClusterStore,
     own: NodeNumber,
     backhaul: Backhaul,
     cancel: CancellationToken,

@@ -22,7 +22,7 @@ use skein_model::region::Regions;
 use skein_model::wire::NodeVersions;
 use skein_model::{NodeName, NodeNumber, RegionCode};
 use skein_routing::explain::{RequestRecord, RequestRef};
-use skein_storage::cluster_store::{ClusterStore as _, RaftStore};
+use skein_storage::cluster_store::ClusterStore;
 use skein_wireguard::PacketRouter;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -54,7 +54,7 @@ pub struct NodeHandle {
     /// Cluster views as this node sees it.
     pub reader: ClusterViewReader,
     /// The replicated cluster store of organizations, apps and nodes.
-    pub cluster_store: RaftStore,
+    pub cluster_store: ClusterStore,
     pub machines: Machines,
     pub images: Images,
     pub backups: Backups,

@@ -14,7 +14,7 @@ use skein_cluster::gossip::Gossip;
 use skein_cluster::publish::PublishStatus;
 use skein_edge::Edge;
 use skein_progress as progress;
-use skein_storage::cluster_store::{Outdated, RaftStore};
+use skein_storage::cluster_store::{ClusterStore, Outdated};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -41,7 +41,7 @@ impl Problems {
 /// The parts of a node that can have problems, and those that react to them.
 #[derive(Clone)]
 pub(crate) struct HealthSources {
-    pub(crate) cluster_store: RaftStore,
+    pub(crate) cluster_store: ClusterStore,
     pub(crate) publish_status: Arc<PublishStatus>,
     pub(crate) edge: Edge,
     pub(crate) gossip: Gossip,
@@ -59,7 +59,10 @@ pub(super) async fn run(node: HealthSources, cancel: CancellationToken) {
     }
 }
 
-async fn follow_cluster_store(cluster_store: &RaftStore, problems: &watch::Sender<Problems>) -> Infallible {
+async fn follow_cluster_store(
+    cluster_store: &ClusterStore,
+    problems: &watch::Sender<Problems>,
+) -> Infallible {
     loop {
         let trouble = cluster_store.until_trouble().await;
         tracing::warn!(%trouble, "this node can't follow the cluster store; until it can, it refuses tokens, unless it is the only node");
@@ -70,7 +73,7 @@ async fn follow_cluster_store(cluster_store: &RaftStore, problems: &watch::Sende
     }
 }
 
-async fn follow_outdated(cluster_store: &RaftStore, problems: &watch::Sender<Problems>) -> Infallible {
+async fn follow_outdated(cluster_store: &ClusterStore, problems: &watch::Sender<Problems>) -> Infallible {
     loop {
         let outdated = cluster_store.outdated().filter(|outdated| *outdated != Outdated::Starting);
         let interval = if outdated.is_some() { CHECK_INTERVAL } else { clock::IDLE_TICK };

@@ -9,7 +9,7 @@ use skein_cluster::join::check_family;
 use skein_cluster::{BoxFuture, token};
 use skein_model::facts::{Command, Outcome, Refusal};
 use skein_model::wire::{JoinRefusal, JoinReply, JoinRequest};
-use skein_storage::cluster_store::{ProposeError, RaftStore};
+use skein_storage::cluster_store::{ClusterStore, ProposeError};
 
 use super::catch_up::CatchUp;
 
@@ -18,7 +18,7 @@ use super::catch_up::CatchUp;
 #[derive(Clone)]
 pub(super) struct Admission {
     /// The cluster store, which checks tokens and assigns node numbers.
-    pub(super) cluster_store: RaftStore,
+    pub(super) cluster_store: ClusterStore,
     /// Catches up with the leader before an unknown token is refused.
     pub(super) catch_up: CatchUp,
     /// The key under which the CA's private key is encrypted.

@@ -21,7 +21,7 @@ use skein_model::facts::{AppAuthority, Command, NewAuthorities};
 use skein_model::wire::{ClusterKeys, Query};
 use skein_model::{NodeName, NodeNumber, codec};
 use skein_progress as progress;
-use skein_storage::cluster_store::{ClusterStore as _, RaftStore};
+use skein_storage::cluster_store::ClusterStore;
 use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -42,7 +42,7 @@ pub struct KeyKeeper {
     pub(crate) number: NodeNumber,
     pub(crate) identity: Arc<Identity>,
     pub(crate) config: Arc<NodeConfig>,
-    pub(crate) cluster_store: RaftStore,
+    pub(crate) cluster_store: ClusterStore,
     pub(crate) backhaul: Backhaul,
 }
 

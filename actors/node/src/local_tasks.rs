@@ -11,20 +11,20 @@ use skein_model::MachineId;
 use skein_model::facts::{Deferred, Work};
 use skein_model::machine::MachineConfig;
 use skein_releases::fleet::LocalTask;
-use skein_storage::cluster_store::RaftStore;
+use skein_storage::cluster_store::ClusterStore;
 
 /// The least time between two counts of the age of snapshots.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10 * 60);
 
 pub struct LocalTasks {
     machines: Machines,
-    cluster_store: RaftStore,
+    cluster_store: ClusterStore,
     /// When the age of the snapshots was last counted.
     counted_at: Mutex<Instant>,
 }
 
 impl LocalTasks {
-    pub fn new(machines: Machines, cluster_store: RaftStore) -> Self {
+    pub fn new(machines: Machines, cluster_store: ClusterStore) -> Self {
         Self { machines, cluster_store, counted_at: Mutex::new(clock::now()) }
     }
 

@@ -16,7 +16,7 @@ use skein_descriptors::DescriptorUse;
 use skein_http::ServerOptions;
 use skein_machine::ApiSocketDirectory;
 use skein_model::{AppId, MachineId};
-use skein_storage::cluster_store::RaftStore;
+use skein_storage::cluster_store::ClusterStore;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::task::JoinSet;
 
@@ -36,7 +36,7 @@ pub(super) struct MachineApiSockets {
     pub(super) directory: PathBuf,
     pub(super) data_key: DataKey,
     pub(super) servers: Arc<OnceLock<NodeServers>>,
-    pub(super) cluster_store: RaftStore,
+    pub(super) cluster_store: ClusterStore,
     /// Puts certificate files beside the sockets.
     pub(super) roots: TrustedRoots,
 }

@@ -11,7 +11,7 @@ use skein_descriptors::{DescriptorShortage, DescriptorUse};
 use skein_machine::TelemetryReceiver;
 use skein_model::{MachineId, NodeName, RegionCode};
 use skein_progress as progress;
-use skein_storage::cluster_store::RaftStore;
+use skein_storage::cluster_store::ClusterStore;
 use skein_telemetry::{Exporter, MACHINE_HEADER, Receiver, Sender, Senders};
 use tokio_util::sync::CancellationToken;
 
@@ -25,7 +25,7 @@ pub(super) struct OwnMachines {
     pub(super) node: NodeName,
     pub(super) region: RegionCode,
     pub(super) local: LocalReader,
-    pub(super) cluster_store: RaftStore,
+    pub(super) cluster_store: ClusterStore,
 }
 
 struct KnownSenders {

@@ -10,7 +10,7 @@ use skein_entropy::Entropy;
 use skein_model::facts::{Command, Scope, Token};
 use skein_model::{NodeNumber, TokenId};
 use skein_progress as progress;
-use skein_storage::cluster_store::RaftStore;
+use skein_storage::cluster_store::ClusterStore;
 use tokio_util::sync::CancellationToken;
 
 use crate::{OPERATOR_TOKEN, TokenText, files};
@@ -47,7 +47,7 @@ pub(crate) fn report_if_lost(data_dir: &Path, own: NodeNumber) {
 }
 
 /// Creates a token if one was requested, as soon as the cluster store has a quorum. Returns when cancelled.
-pub(crate) async fn run(cluster_store: RaftStore, data_dir: PathBuf, cancel: CancellationToken) {
+pub(crate) async fn run(cluster_store: ClusterStore, data_dir: PathBuf, cancel: CancellationToken) {
     let creating = async {
         // Every attempt has the same token, because a proposal without an answer can have been accepted.
         let (text, token) = generate();
@@ -69,7 +69,7 @@ pub(crate) async fn run(cluster_store: RaftStore, data_dir: PathBuf, cancel: Can
 }
 
 async fn create(
-    cluster_store: &RaftStore,
+    cluster_store: &ClusterStore,
     data_dir: &Path,
     text: &TokenText,
     token: &Token,

@@ -10,7 +10,7 @@ use skein_model::facts::{Command, Entrance, Facts, OPERATIONS_LEVEL};
 use skein_model::wire::Query;
 use skein_model::{NodeName, NodeNumber, codec};
 use skein_progress as progress;
-use skein_storage::cluster_store::{ClusterStore as _, RaftStore};
+use skein_storage::cluster_store::ClusterStore;
 use tokio_util::sync::CancellationToken;
 
 /// The pause before a failed update of the cluster store is retried.
@@ -24,7 +24,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(3);
 /// # Errors
 /// When there is such a process.
 pub(super) async fn check_no_duplicate(
-    cluster_store: &RaftStore,
+    cluster_store: &ClusterStore,
     backhaul: &Backhaul,
     (number, own): (NodeNumber, SocketAddr),
     name: &NodeName,
@@ -45,7 +45,7 @@ pub(super) async fn check_no_duplicate(
 /// This detects copies that could not reach each other when the later one started. A process whose registered address
 /// differs from its own contacts that address. Only the older process ends, so the two never both end.
 pub(super) async fn run(
-    cluster_store: RaftStore,
+    cluster_store: ClusterStore,
     backhaul: Backhaul,
     number: NodeNumber,
     own: SocketAddr,
@@ -61,7 +61,7 @@ pub(super) async fn run(
 
 /// Keeps in the cluster store where clients reach this node, until cancelled. A node that they can't reach has no entry.
 pub(super) async fn publish_entrance(
-    cluster_store: RaftStore,
+    cluster_store: ClusterStore,
     entrance: Entrance,
     cancel: CancellationToken,
 ) {
@@ -92,7 +92,7 @@ pub(super) async fn publish_entrance(
 /// Asks the other nodes in turn, because a copy with this node's identity may keep cluster store updates from arriving
 /// here.
 async fn poll_other_nodes(
-    cluster_store: &RaftStore,
+    cluster_store: &ClusterStore,
     backhaul: &Backhaul,
     number: NodeNumber,
     own: SocketAddr,
@@ -116,7 +116,7 @@ async fn poll_other_nodes(
 }
 
 async fn update_cluster_store(
-    cluster_store: &RaftStore,
+    cluster_store: &ClusterStore,
     backhaul: &Backhaul,
     number: NodeNumber,
     own: SocketAddr,

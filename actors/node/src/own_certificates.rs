@@ -8,7 +8,7 @@ use skein_model::NodeNumber;
 use skein_model::cluster_view::ClusterView;
 use skein_model::facts::{ADDRESSES_LEVEL, Command, Facts};
 use skein_progress as progress;
-use skein_storage::cluster_store::RaftStore;
+use skein_storage::cluster_store::ClusterStore;
 use tokio_util::sync::CancellationToken;
 
 /// The least time between two looks at all apps.
@@ -36,7 +36,7 @@ fn missing_names(cluster_view: &ClusterView, facts: &Facts) -> Vec<Command> {
 
 /// Adds the names whenever this node is the cluster store's leader, until cancelled.
 pub(super) async fn run(
-    cluster_store: RaftStore,
+    cluster_store: ClusterStore,
     own: NodeNumber,
     reader: ClusterViewReader,
     cancel: CancellationToken,

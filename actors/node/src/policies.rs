@@ -15,7 +15,7 @@ use skein_model::policy::{Direction, NetworkPolicy, PacketFilter, Rule, RuleRef,
 use skein_model::sixpn::FlowAddresses;
 use skein_model::{AppId, MachineId, PolicyId};
 use skein_progress as progress;
-use skein_storage::cluster_store::{ClusterStore as _, RaftStore};
+use skein_storage::cluster_store::ClusterStore;
 use skein_wireguard::{Filters, PacketRouter};
 use tokio_util::sync::CancellationToken;
 use ulid::Ulid;
@@ -23,7 +23,7 @@ use ulid::Ulid;
 /// The packet router as Machines use it: it has the filter of each Machine before the Machine has a packet.
 pub(super) struct FilteringRouter {
     router: PacketRouter,
-    cluster_store: RaftStore,
+    cluster_store: ClusterStore,
     applied: Mutex<Applied>,
 }
 
@@ -41,7 +41,7 @@ impl std::fmt::Debug for FilteringRouter {
 }
 
 impl FilteringRouter {
-    pub(super) fn new(router: PacketRouter, cluster_store: RaftStore) -> Self {
+    pub(super) fn new(router: PacketRouter, cluster_store: ClusterStore) -> Self {
         Self { router, cluster_store, applied: Mutex::default() }
     }
 

@@ -16,7 +16,7 @@ use skein_model::cluster_view::ClusterView;
 use skein_model::key::WireGuardEndpoint;
 use skein_model::sixpn::PrivateAddress;
 use skein_progress as progress;
-use skein_storage::cluster_store::RaftStore;
+use skein_storage::cluster_store::ClusterStore;
 use skein_supervise::{SupervisorMessage, TaskGroup};
 use skein_wireguard::{Mesh, MeshSecret, NodePeer, PacketRouter, Peer};
 use tokio_util::sync::CancellationToken;
@@ -40,7 +40,7 @@ pub(super) struct PrivateNetwork {
     pub(super) endpoint: WireGuardEndpoint,
     own: NodeNumber,
     links: LinkTable,
-    cluster_store: RaftStore,
+    cluster_store: ClusterStore,
 }
 
 impl PrivateNetwork {
@@ -110,7 +110,12 @@ impl PrivateNetwork {
 
 /// Opens the router once it knows what the packets of Machines may reach. After a start, the cluster store can lack
 /// policies: those that were made while the node was unreachable, and those that it applied just before a crash.
-async fn open(router: PacketRouter, filtering: Arc<FilteringRouter>, cluster_store: RaftStore, edge: Edge) {
+async fn open(
+    router: PacketRouter,
+    filtering: Arc<FilteringRouter>,
+    cluster_store: ClusterStore,
+    edge: Edge,
+) {
     let catching_up = async {
         while let Err(error) = cluster_store.catch_up().await {
             tracing::debug!(%error, "the packets of Machines wait for the cluster store");

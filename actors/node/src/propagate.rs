@@ -10,7 +10,7 @@ use skein_model::NodeNumber;
 use skein_model::facts::{Facts, LARGE_CLUSTER};
 use skein_model::key::NodeRecord;
 use skein_progress as progress;
-use skein_storage::cluster_store::{ClusterStore as _, RaftStore};
+use skein_storage::cluster_store::ClusterStore;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -55,7 +55,7 @@ pub(super) fn apply_nodes(
 
 /// Follows the cluster store's nodes, and their deaths, until cancelled.
 pub(super) async fn nodes(
-    cluster_store: RaftStore,
+    cluster_store: ClusterStore,
     own: NodeNumber,
     backhaul: Backhaul,
     links: Arc<LinkRules>,

@@ -8,7 +8,7 @@ use skein_edge::Edge;
 use skein_model::NodeNumber;
 use skein_model::edges::Unready;
 use skein_model::key::NodeRecord;
-use skein_storage::cluster_store::{Outdated, RaftStore};
+use skein_storage::cluster_store::{ClusterStore, Outdated};
 use tokio::sync::watch;
 
 use crate::edge_state::EdgeState;
@@ -16,7 +16,7 @@ use crate::edge_state::EdgeState;
 #[derive(Clone)]
 pub(crate) struct Readiness {
     pub(crate) number: NodeNumber,
-    pub(crate) cluster_store: RaftStore,
+    pub(crate) cluster_store: ClusterStore,
     pub(crate) edge: Edge,
     pub(crate) edges: EdgeState,
     pub(crate) record: watch::Sender<NodeRecord>,

@@ -25,7 +25,6 @@ use skein_descriptors as descriptors;
 use skein_events::EventKind;
 use skein_model::build::Build;
 use skein_model::cluster_view::ClusterView;
-use skein_storage::cluster_store::ClusterStore as _;
 use skein_supervise::TaskGroup;
 use skein_telemetry::Telemetry;
 use tokio::runtime::{Builder, Runtime};

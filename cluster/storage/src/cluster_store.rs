@@ -47,8 +47,8 @@ use link::Links;
 pub use link::RaftTransport;
 use message::{Request, Response};
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
+pub use parts::ClusterStore;
 use parts::Inner;
-pub use parts::RaftStore;
 pub use propose::{BootstrapError, ProposeError};
 pub use recover::Recovery;
 use skein_model::facts::{Facts, Outcome, Proposal};
@@ -71,21 +71,6 @@ use skein_cluster::supervision::TaskSupervisor;
 /// How long the other nodes may take to elect a leader and replace the votes of a node that leaves.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The interface of the cluster store on one node. [`RaftStore`] implements it with openraft; the
-/// simulator has its own implementation.
-pub trait ClusterStore: Send + Sync + 'static {
-    /// Watches the index of the last entry applied on this node (0 for none) and the facts after
-    /// that entry.
-    fn watch(&self) -> watch::Receiver<(u64, Arc<Facts>)>;
-
-    /// Carries out a proposal and returns its outcome and the index of its entry. A request id is
-    /// carried out only once, so a caller can safely retry after a failure.
-    ///
-    /// # Errors
-    /// [`ProposeError`]. Only [`ProposeError::Refused`] guarantees that nothing changed.
-    fn submit(&self, proposal: Proposal) -> BoxFuture<'_, Result<(Outcome, u64), ProposeError>>;
-}
-
 /// The state of a cluster store, for reports.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClusterStoreStatus {
@@ -105,13 +90,13 @@ pub struct ClusterStoreStatus {
     pub stopped: Option<String>,
 }
 
-impl std::fmt::Debug for RaftStore {
+impl std::fmt::Debug for ClusterStore {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_tuple("Registry").field(&self.0.config.node).finish()
     }
 }
 
-impl RaftStore {
+impl ClusterStore {
     /// Opens or creates the cluster store's file. Facts that were applied before are readable at once,
     /// without any other node. A new node waits until a leader adds it; the first node of a cluster
     /// must call [`bootstrap`](Self::bootstrap). `supervisor` runs the membership task and restarts it
@@ -337,14 +322,19 @@ impl RaftStore {
     fn view(&self) -> RaftView {
         RaftView::of(&self.0.raft.metrics())
     }
-}
 
-impl ClusterStore for RaftStore {
-    fn watch(&self) -> watch::Receiver<(u64, Arc<Facts>)> {
+    /// Watches the index of the last entry applied on this node (0 for none) and the facts after
+    /// that entry.
+    pub fn watch(&self) -> watch::Receiver<(u64, Arc<Facts>)> {
         self.0.published.clone()
     }
 
-    fn submit(&self, proposal: Proposal) -> BoxFuture<'_, Result<(Outcome, u64), ProposeError>> {
+    /// Carries out a proposal and returns its outcome and the index of its entry. A request id is
+    /// carried out only once, so a caller can safely retry after a failure.
+    ///
+    /// # Errors
+    /// [`ProposeError`]. Only [`ProposeError::Refused`] guarantees that nothing changed.
+    pub fn submit(&self, proposal: Proposal) -> BoxFuture<'_, Result<(Outcome, u64), ProposeError>> {
         Box::pin(self.carry_out(proposal, self.0.config.write_timeout))
     }
 }

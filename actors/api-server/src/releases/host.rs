@@ -11,7 +11,6 @@ use skein_model::record::MachineRecord;
 use skein_model::{AppId, MachineId, NodeName, NodeNumber, VolumeId};
 use skein_node::LocalTasks;
 use skein_releases::fleet::{FleetError, Host, LocalStatus, LocalTask};
-use skein_storage::cluster_store::ClusterStore as _;
 use tokio::sync::watch;
 
 use super::fleet::NodeFleet;

@@ -63,15 +63,15 @@ fn bootstrap_commands() -> Vec<Command> {
 }
 
 /// Opens the cluster store of a single node in `dir`, and creates the cluster in it.
-async fn old_cluster(dir: &Path) -> RaftStore {
+async fn old_cluster(dir: &Path) -> ClusterStore {
     let config = ClusterStoreConfig::new(NODE, dir.join("registry"));
-    let cluster_store = RaftStore::open(config, Arc::new(NoPeers), &Tasks::current()).await.unwrap();
+    let cluster_store = ClusterStore::open(config, Arc::new(NoPeers), &Tasks::current()).await.unwrap();
     cluster_store.bootstrap(bootstrap_commands()).await.unwrap();
     cluster_store
 }
 
 /// Runs the task that creates missing CAs, until the cluster store's state satisfies `condition`.
-async fn run_until(cluster_store: &RaftStore, data_key: &DataKey, condition: impl Fn(&Facts) -> bool) {
+async fn run_until(cluster_store: &ClusterStore, data_key: &DataKey, condition: impl Fn(&Facts) -> bool) {
     let mut states = cluster_store.watch();
     let satisfied = tokio::time::timeout(TIMEOUT, states.wait_for(|(_, state)| condition(state)));
     tokio::select! {

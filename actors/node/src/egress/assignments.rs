@@ -15,7 +15,6 @@ use skein_model::record::MachineRecord;
 use skein_model::sixpn::PrivateAddress;
 use skein_model::{AppId, MachineId, NodeNumber, Random as _};
 use skein_progress as progress;
-use skein_storage::cluster_store::ClusterStore as _;
 use skein_wireguard::PacketRouter;
 use tokio_util::sync::CancellationToken;
 

@@ -12,7 +12,6 @@ use skein_model::facts::{EgressPair, Facts};
 use skein_model::wire::{EgressOffer, Query};
 use skein_model::{MachineId, NodeNumber, codec};
 use skein_progress as progress;
-use skein_storage::cluster_store::ClusterStore as _;
 use tokio_util::sync::CancellationToken;
 
 use super::Egress;

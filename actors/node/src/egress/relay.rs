@@ -13,7 +13,6 @@ use skein_model::policy::Transport;
 use skein_model::wire::{Frame, Outbound, OutboundDatagrams, RefuseReason, Refused};
 use skein_model::{MachineId, NodeNumber, codec};
 use skein_splice::splice;
-use skein_storage::cluster_store::ClusterStore as _;
 use skein_wireguard::UdpFlow;
 
 use super::{Egress, OutsideConnection};

@@ -2,9 +2,9 @@
 
 use skein_events::EventKind;
 use skein_model::{NodeName, NodeNumber};
-use skein_storage::cluster_store::RaftStore;
+use skein_storage::cluster_store::ClusterStore;
 
-pub(super) async fn watch(cluster_store: &RaftStore, own: NodeNumber, name: &NodeName) {
+pub(super) async fn watch(cluster_store: &ClusterStore, own: NodeNumber, name: &NodeName) {
     let mut leader = cluster_store.status().leader;
     let mut last_leader = leader;
     let mut vacant_since_us = None;

@@ -1,13 +1,13 @@
 //! The task that watches the peers and the cluster store's leader, follows requests up, and saves the journal.
 
 use skein_progress as progress;
-use skein_storage::cluster_store::RaftStore;
+use skein_storage::cluster_store::ClusterStore;
 use tokio_util::sync::CancellationToken;
 
 use super::causes::CauseFinder;
 use super::{elections, follow_up, peers};
 
-pub(crate) async fn run(finder: CauseFinder, cluster_store: RaftStore, cancel: CancellationToken) {
+pub(crate) async fn run(finder: CauseFinder, cluster_store: ClusterStore, cancel: CancellationToken) {
     progress::succeeded();
     let events = &finder.events;
     let mut requests = events.0.ended_requests.lock().await;

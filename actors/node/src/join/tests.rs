@@ -10,7 +10,7 @@ use skein_cluster::identity::{Identity, NodeKey};
 use skein_model::facts::{JoinToken, Scope, Settings, Token};
 use skein_model::wire::NodeVersions;
 use skein_model::{NodeNumber, OrgId, TokenId};
-use skein_storage::cluster_store::{ClusterStore as _, ClusterStoreConfig, RaftTransport};
+use skein_storage::cluster_store::{ClusterStoreConfig, RaftTransport};
 use tokio::sync::watch;
 use tokio::time::Instant;
 use ulid::Ulid;
@@ -21,13 +21,13 @@ use super::*;
 #[derive(Clone)]
 struct Wire {
     from: NodeNumber,
-    cluster_stores: Arc<Mutex<BTreeMap<NodeNumber, RaftStore>>>,
+    cluster_stores: Arc<Mutex<BTreeMap<NodeNumber, ClusterStore>>>,
     /// Messages to nodes with a higher number wait while this is set.
     held: watch::Sender<bool>,
 }
 
 impl Wire {
-    fn cluster_store(&self, number: NodeNumber) -> Result<RaftStore, String> {
+    fn cluster_store(&self, number: NodeNumber) -> Result<ClusterStore, String> {
         self.cluster_stores
             .lock()
             .unwrap()
@@ -82,7 +82,7 @@ async fn admission(
 ) -> Admission {
     let wire = Wire { from: number, ..wire.clone() };
     let config = ClusterStoreConfig::new(number, dir.path().join(format!("registry-{number}")));
-    let cluster_store = RaftStore::open(config, Arc::new(wire.clone()), &Tasks::current()).await.unwrap();
+    let cluster_store = ClusterStore::open(config, Arc::new(wire.clone()), &Tasks::current()).await.unwrap();
     wire.cluster_stores.lock().unwrap().insert(number, cluster_store.clone());
     let catch_up = CatchUp::new(number, cluster_store.clone(), Arc::new(wire));
     Admission { cluster_store, catch_up, data_key: data_key.clone() }

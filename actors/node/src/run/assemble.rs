@@ -13,7 +13,6 @@ use skein_dns::DnsServer;
 use skein_machine::autostop::{AutostopConfig, DemandReceiver};
 use skein_model::build::Build;
 use skein_model::key::{NodeRecord, WireGuardEndpoint};
-use skein_storage::cluster_store::ClusterStore as _;
 use skein_storage::config_cache::ConfigCache;
 use skein_supervise::TaskGroup;
 use tokio::sync::{mpsc, watch};

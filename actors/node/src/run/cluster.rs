@@ -11,7 +11,7 @@ use skein_cluster::backhaul::{Backhaul, BackhaulConfig};
 use skein_cluster::gossip::{Gossip, GossipConfig};
 use skein_cluster::identity::Identity;
 use skein_cluster::link::LinkTable;
-use skein_storage::cluster_store::{ClusterStoreConfig, Outdated, RaftStore};
+use skein_storage::cluster_store::{ClusterStore, ClusterStoreConfig, Outdated};
 use skein_supervise::SupervisorMessage;
 
 use super::prepare::Prepared;
@@ -34,7 +34,7 @@ pub(super) struct Cluster {
     pub(super) cores: Cores,
     pub(super) backhaul: Backhaul,
     pub(super) transport: Arc<BackhaulTransport>,
-    pub(super) cluster_store: RaftStore,
+    pub(super) cluster_store: ClusterStore,
     pub(super) gossip: Gossip,
     /// Whether this node writes the first entries of the cluster store.
     pub(super) is_founder: bool,
@@ -75,7 +75,7 @@ impl Cluster {
             backhaul.proximity().assume_distances();
         }
         let transport = Arc::new(BackhaulTransport(backhaul.clone()));
-        let cluster_store = RaftStore::open(
+        let cluster_store = ClusterStore::open(
             ClusterStoreConfig {
                 create: fresh,
                 replace_after: Duration::from_millis(config.replace_voter_after_ms.get().into()),

@@ -23,7 +23,7 @@ pub struct ClusterStoreConfig {
     /// bound plus a random time from this range without a message from a leader. Both bounds must
     /// exceed `heartbeat`.
     pub election: (Duration, Duration),
-    /// The timeout of [`RaftStore::propose`](super::RaftStore::propose). A large command gets more time.
+    /// The timeout of [`ClusterStore::propose`](super::ClusterStore::propose). A large command gets more time.
     pub write_timeout: Duration,
     /// How long this node's facts are trusted after it was last known to have all changes.
     pub trust_for: Duration,

@@ -25,7 +25,7 @@ const APPEND_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Sends messages to the cluster stores of other nodes. A node uses backhaul; tests use function calls.
 pub trait RaftTransport: Send + Sync + 'static {
-    /// Passes `message` to [`RaftStore::handle`](super::RaftStore::handle) on node `to`.
+    /// Passes `message` to [`ClusterStore::handle`](super::ClusterStore::handle) on node `to`.
     /// Returns the answer, or the reason why there is none within `timeout`.
     fn call(
         &self,

@@ -18,7 +18,7 @@ use skein_entropy::Entropy;
 
 /// A node's cluster store. Clones share it.
 #[derive(Clone)]
-pub struct RaftStore(pub(super) Arc<Inner>);
+pub struct ClusterStore(pub(super) Arc<Inner>);
 
 pub(super) struct Inner {
     pub(super) config: ClusterStoreConfig,

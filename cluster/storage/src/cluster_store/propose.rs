@@ -19,7 +19,7 @@ use super::message::{Accepted, NotAccepted, Request, Response};
 use super::transfer::transfer_time;
 use super::types::Id;
 use super::view::RaftView;
-use super::{RaftStore, ReplicationProblem};
+use super::{ClusterStore, ReplicationProblem};
 use skein_clock as clock;
 
 /// How often a proposal may be forwarded on its way to the leader.
@@ -90,7 +90,7 @@ fn time_to_send(proposal: &Proposal) -> Duration {
     transfer_time(codec::encode(&proposal.command).len())
 }
 
-impl RaftStore {
+impl ClusterStore {
     /// Starts a cluster with this node as the only voter and carries out `commands`, among them `Init`
     /// and `AddFirstNode`. The call can be repeated after a crash; existing facts are kept.
     pub async fn bootstrap(&self, commands: Vec<Command>) -> Result<(), BootstrapError> {

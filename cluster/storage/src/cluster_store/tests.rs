@@ -30,7 +30,7 @@ const MAX_MESSAGE: usize = 512 << 10;
 /// Carries messages between the cluster stores of a test.
 #[derive(Default)]
 struct TestNetwork {
-    cluster_stores: Mutex<BTreeMap<NodeNumber, RaftStore>>,
+    cluster_stores: Mutex<BTreeMap<NodeNumber, ClusterStore>>,
     /// The cut links, as pairs of sender and receiver.
     cut: Mutex<BTreeSet<(NodeNumber, NodeNumber)>>,
     /// The one-way delay of a message.
@@ -45,7 +45,7 @@ struct TestNetwork {
 
 impl TestNetwork {
     /// Returns the cluster store of node `to`, unless it has stopped or the link from `from` is cut.
-    fn cluster_store_at(&self, from: NodeNumber, to: NodeNumber) -> Option<RaftStore> {
+    fn cluster_store_at(&self, from: NodeNumber, to: NodeNumber) -> Option<ClusterStore> {
         if self.cut.lock().unwrap().contains(&(from, to)) {
             return None;
         }
@@ -132,12 +132,12 @@ fn config(dir: &Path, node: u32) -> ClusterStoreConfig {
 
 impl Cluster {
     /// Starts a cluster of `nodes` nodes. All are added through the first node.
-    async fn start(nodes: u32) -> (Self, Vec<RaftStore>) {
+    async fn start(nodes: u32) -> (Self, Vec<ClusterStore>) {
         Self::start_tuned(nodes, |_| {}).await
     }
 
     /// Like [`Self::start`], with a changed configuration.
-    async fn start_tuned(nodes: u32, tune: fn(&mut ClusterStoreConfig)) -> (Self, Vec<RaftStore>) {
+    async fn start_tuned(nodes: u32, tune: fn(&mut ClusterStoreConfig)) -> (Self, Vec<ClusterStore>) {
         let cluster = Self { network: Arc::default(), dir: tempfile::tempdir().unwrap(), tune };
         let first = cluster.open(1).await;
         first.bootstrap(bootstrap_commands()).await.unwrap();
@@ -155,16 +155,16 @@ impl Cluster {
         (cluster, cluster_stores)
     }
 
-    async fn open(&self, n: u32) -> RaftStore {
+    async fn open(&self, n: u32) -> ClusterStore {
         let mut config = config(self.dir.path(), n);
         (self.tune)(&mut config);
         let transport = Arc::new(TestTransport { network: Arc::clone(&self.network), from: number(n) });
-        let cluster_store = RaftStore::open(config, transport, &Tasks::current()).await.unwrap();
+        let cluster_store = ClusterStore::open(config, transport, &Tasks::current()).await.unwrap();
         self.network.cluster_stores.lock().unwrap().insert(number(n), cluster_store.clone());
         cluster_store
     }
 
-    async fn add(&self, through: &RaftStore, n: u32) -> RaftStore {
+    async fn add(&self, through: &ClusterStore, n: u32) -> ClusterStore {
         let (outcome, _) = through.propose(add_node(n)).await.unwrap();
         assert!(matches!(outcome, Outcome::Node(given, _) if given == number(n)), "{outcome:?}");
         self.open(n).await
@@ -176,7 +176,7 @@ impl Cluster {
         cluster_store.shutdown().await;
     }
 
-    fn node(&self, n: u32) -> RaftStore {
+    fn node(&self, n: u32) -> ClusterStore {
         self.network.cluster_stores.lock().unwrap()[&number(n)].clone()
     }
 
@@ -218,7 +218,7 @@ fn app(id: u128, name: &str) -> Command {
 /// Waits until the cluster store's status fulfils the condition. Panics with the last status after the
 /// deadline.
 async fn until(
-    cluster_store: &RaftStore,
+    cluster_store: &ClusterStore,
     condition: impl Fn(&ClusterStoreStatus) -> bool,
 ) -> ClusterStoreStatus {
     let mut metrics = cluster_store.0.raft.metrics();
@@ -241,7 +241,7 @@ async fn until(
 }
 
 /// Waits until the cluster store's facts fulfil the condition.
-async fn until_facts(cluster_store: &RaftStore, condition: impl Fn(&Facts) -> bool) {
+async fn until_facts(cluster_store: &ClusterStore, condition: impl Fn(&Facts) -> bool) {
     let mut facts = cluster_store.watch();
     let waiting = facts.wait_for(|(_, state)| condition(state));
     if tokio::time::timeout(DEADLINE, waiting).await.is_err() {
@@ -250,7 +250,7 @@ async fn until_facts(cluster_store: &RaftStore, condition: impl Fn(&Facts) -> bo
 }
 
 /// Waits until the cluster store is trusted, or until it is not, for this reason.
-async fn until_outdated(cluster_store: &RaftStore, condition: impl Fn(&Option<Outdated>) -> bool) {
+async fn until_outdated(cluster_store: &ClusterStore, condition: impl Fn(&Option<Outdated>) -> bool) {
     let mut checks = tokio::time::interval(Duration::from_millis(20));
     let waiting = async {
         while !condition(&cluster_store.outdated()) {
@@ -263,7 +263,7 @@ async fn until_outdated(cluster_store: &RaftStore, condition: impl Fn(&Option<Ou
 }
 
 /// Returns the number of the leader, and then those of the other nodes.
-async fn leader_first(cluster_stores: &[RaftStore]) -> Vec<u32> {
+async fn leader_first(cluster_stores: &[ClusterStore]) -> Vec<u32> {
     let leader = until(&cluster_stores[0], |s| s.leader.is_some()).await.leader.unwrap().0;
     [leader].into_iter().chain((1..=cluster_stores.len() as u32).filter(|n| *n != leader)).collect()
 }

@@ -4,7 +4,7 @@ use std::fmt;
 use std::time::Duration;
 
 use super::view::RaftView;
-use super::{Outdated, ProposeError, RaftStore};
+use super::{ClusterStore, Outdated, ProposeError};
 
 /// The pause before each attempt to catch up.
 const PAUSE: Duration = Duration::from_millis(250);
@@ -30,7 +30,7 @@ impl fmt::Display for ReplicationProblem {
     }
 }
 
-impl RaftStore {
+impl ClusterStore {
     /// Returns the reason why this node cannot follow the cluster store, or `None`. Unreachable other
     /// nodes are reported by [`Self::outdated`].
     pub fn trouble(&self) -> Option<ReplicationProblem> {

@@ -21,8 +21,8 @@ impl RaftTransport for NoPeers {
     }
 }
 
-async fn open_single_node(dir: &Path) -> RaftStore {
-    RaftStore::open(config(dir, 1), Arc::new(NoPeers), &Tasks::current()).await.unwrap()
+async fn open_single_node(dir: &Path) -> ClusterStore {
+    ClusterStore::open(config(dir, 1), Arc::new(NoPeers), &Tasks::current()).await.unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -47,7 +47,7 @@ async fn single_node_keeps_its_facts_after_a_restart() {
 async fn cluster_is_founded_on_a_host_whose_writes_take_longer_than_the_timeout() {
     let dir = tempfile::tempdir().unwrap();
     let config = ClusterStoreConfig { write_timeout: Duration::ZERO, ..config(dir.path(), 1) };
-    let cluster_store = RaftStore::open(config, Arc::new(NoPeers), &Tasks::current()).await.unwrap();
+    let cluster_store = ClusterStore::open(config, Arc::new(NoPeers), &Tasks::current()).await.unwrap();
     cluster_store.0.disk.disk_space.set_faults(DiskFaults { delay_ms: 200, ..DiskFaults::default() });
     cluster_store.bootstrap(bootstrap_commands()).await.unwrap();
     assert_eq!(cluster_store.state().nodes().count(), 1);
@@ -97,7 +97,7 @@ async fn file_of_another_node_is_refused() {
     let dir = tempfile::tempdir().unwrap();
     open_single_node(dir.path()).await.shutdown().await;
     let config = ClusterStoreConfig { node: number(2), ..config(dir.path(), 1) };
-    let error = RaftStore::open(config, Arc::new(NoPeers), &Tasks::current()).await.unwrap_err();
+    let error = ClusterStore::open(config, Arc::new(NoPeers), &Tasks::current()).await.unwrap_err();
     assert!(
         matches!(error, ClusterStoreError::OtherNode { owner: NodeNumber(1), node: NodeNumber(2), .. }),
         "{error}"
@@ -108,11 +108,11 @@ async fn file_of_another_node_is_refused() {
 async fn missing_file_is_not_replaced_by_an_empty_one() {
     let dir = tempfile::tempdir().unwrap();
     let config = ClusterStoreConfig { create: false, ..config(dir.path(), 1) };
-    let error = RaftStore::open(config.clone(), Arc::new(NoPeers), &Tasks::current()).await.unwrap_err();
+    let error = ClusterStore::open(config.clone(), Arc::new(NoPeers), &Tasks::current()).await.unwrap_err();
     assert!(matches!(error, ClusterStoreError::Missing { .. }), "{error}");
     assert!(!config.path.exists());
     open_single_node(dir.path()).await.shutdown().await;
-    RaftStore::open(config, Arc::new(NoPeers), &Tasks::current()).await.unwrap();
+    ClusterStore::open(config, Arc::new(NoPeers), &Tasks::current()).await.unwrap();
 }
 
 /// Machines run as other users on the same host, and the file contains secrets of apps.
@@ -129,7 +129,7 @@ async fn second_node_in_the_same_directory_is_refused_with_the_path() {
     let dir = tempfile::tempdir().unwrap();
     let _first = open_single_node(dir.path()).await;
     let error =
-        RaftStore::open(config(dir.path(), 1), Arc::new(NoPeers), &Tasks::current()).await.unwrap_err();
+        ClusterStore::open(config(dir.path(), 1), Arc::new(NoPeers), &Tasks::current()).await.unwrap_err();
     let error = error.to_string();
     assert!(
         error.contains("another node runs in this data directory") && error.contains("node-1.redb"),
@@ -150,7 +150,7 @@ async fn unreadable_fact_prevents_the_start_and_is_named() {
     });
     corrupt.await.unwrap();
     cluster_store.shutdown().await;
-    let error = RaftStore::open(config(dir.path(), 1), Arc::new(NoPeers), &Tasks::current())
+    let error = ClusterStore::open(config(dir.path(), 1), Arc::new(NoPeers), &Tasks::current())
         .await
         .unwrap_err()
         .to_string();

@@ -148,7 +148,7 @@ async fn single_node_refuses_a_copy_until_the_operator_accepts_it() {
     backup.put_back();
     let transport = Arc::new(TestTransport { network: Arc::clone(&cluster.network), from: number(1) });
     let error =
-        RaftStore::open(config(cluster.dir.path(), 1), transport, &Tasks::current()).await.unwrap_err();
+        ClusterStore::open(config(cluster.dir.path(), 1), transport, &Tasks::current()).await.unwrap_err();
     assert!(error.to_string().contains("skein node recover --accept-copy"), "{error}");
 
     let copy = recovery(&cluster, 1).await;
@@ -229,7 +229,7 @@ async fn node_reports_facts_that_differ_from_the_leaders_at_the_same_entry() {
 #[tokio::test(flavor = "multi_thread")]
 async fn digest_that_follows_each_entry_equals_that_of_the_stored_facts() {
     let (cluster, cluster_stores) = Cluster::start(1).await;
-    let digest = |cluster_store: &RaftStore| cluster_store.0.comparison.report(1).digest;
+    let digest = |cluster_store: &ClusterStore| cluster_store.0.comparison.report(1).digest;
     let empty = digest(&cluster_stores[0]);
     for command in [app(10, "web"), app(11, "api"), Command::DestroyApp { id: AppId(Ulid(10)) }] {
         cluster_stores[0].propose(command).await.unwrap();

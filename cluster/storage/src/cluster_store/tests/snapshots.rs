@@ -54,7 +54,7 @@ async fn new_node_gets_all_facts_by_a_snapshot() {
     for n in 0..100u128 {
         cluster_stores[0].propose(app(1_000 + n, &format!("app-{n}"))).await.unwrap();
     }
-    let purged = |cluster_store: &RaftStore| cluster_store.0.raft.metrics().borrow().purged.is_some();
+    let purged = |cluster_store: &ClusterStore| cluster_store.0.raft.metrics().borrow().purged.is_some();
     until(&cluster_stores[0], |_| purged(&cluster_stores[0])).await;
     // A restarted leader has no snapshot in memory, so it must make one.
     cluster.stop(1).await;
