@@ -202,7 +202,6 @@ bench-micro *args:
     base="{{ justfile_directory() }}/target/base"
     [ -d "$base" ] || git worktree add --detach --quiet "$base" HEAD^
     git -C "$base" checkout --detach --quiet "$(git rev-parse HEAD^)"
-    # With several codegen units, unrelated changes would change what is inlined.
     cargo build --profile dist --locked -p skein-bench-core
     cargo build --profile dist --locked -p skein-bench-core --manifest-path "$base/Cargo.toml" --target-dir "$base/target"
     target/dist/skein-bench-core compare --base "$base/target/dist/skein-bench-core" "$@"
