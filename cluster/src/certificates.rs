@@ -18,7 +18,9 @@ pub use acme::{ACME_ALPN, CertificateRequest, challenge_certificate};
 use arc_swap::{ArcSwap, ArcSwapOption};
 pub use authority::{RootCa, RootError, ServerCertificate, root_pem};
 use imbl::OrdMap;
-pub use import::{CertificateDetails, ImportError, KeyKind, describe, import, missing_issuer};
+pub use import::{
+    CertificateDetails, ImportError, KeyKind, covers_other_apps, describe, import, missing_issuer,
+};
 use rustls::crypto::CryptoProvider;
 use rustls::sign::CertifiedKey;
 use skein_model::facts::{AppAuthority, Facts};

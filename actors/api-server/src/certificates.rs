@@ -18,6 +18,7 @@ use skein_cluster::certificates::import;
 use skein_model::HostName;
 use skein_model::facts::{App, Command, Facts, HostnameEntry, Source};
 use skein_model::service::ServicePorts;
+use skein_model::tls::Coverage;
 
 use super::ApiState;
 use super::auth::Caller;
@@ -63,6 +64,12 @@ pub(crate) async fn add_own_name(state: &ApiState, app: &App, ports: &BTreeSet<S
     }
 }
 
+/// What the certificate for the app's own name may cover, so that it serves all ports.
+fn coverage(state: &ApiState, app: &App) -> Result<Coverage, ApiError> {
+    let ports = crate::ips::ports_of(state, app.id)?;
+    Ok(ports.iter().map(|range| range.coverage).max().unwrap_or(Coverage::Any))
+}
+
 async fn list(
     State(state): State<ApiState>,
     caller: Caller,
@@ -76,10 +83,17 @@ async fn list(
     let limit = limit.unwrap_or(DEFAULT_PAGE_SIZE).clamp(1, MAX_PAGE_SIZE);
     let filter = params.get("filter").unwrap_or("");
     let cursor = params.get("cursor").unwrap_or("");
-    Ok(ok(&page(&facts, app, filter, cursor, limit, clock::unix_ms())))
+    Ok(ok(&page(&facts, (app, coverage(&state, app)?), filter, cursor, limit, clock::unix_ms())))
 }
 
-fn page(facts: &Facts, app: &App, filter: &str, cursor: &str, limit: usize, now_ms: u64) -> CertificateList {
+fn page(
+    facts: &Facts,
+    (app, coverage): (&App, Coverage),
+    filter: &str,
+    cursor: &str,
+    limit: usize,
+    now_ms: u64,
+) -> CertificateList {
     let matching = || {
         facts
             .hostnames()
@@ -91,7 +105,10 @@ fn page(facts: &Facts, app: &App, filter: &str, cursor: &str, limit: usize, now_
     let of_page: Vec<_> = remaining.by_ref().take(limit).collect();
     let last = of_page.last().map(|hostname| hostname.name.to_string());
     CertificateList {
-        certificates: of_page.into_iter().map(|hostname| summary(facts, hostname, now_ms)).collect(),
+        certificates: of_page
+            .into_iter()
+            .map(|hostname| summary(facts, hostname, coverage, now_ms))
+            .collect(),
         next_cursor: remaining.peek().and(last).unwrap_or_default(),
         total_count: matching().count(),
     }
@@ -104,7 +121,7 @@ async fn show(
 ) -> Result<Response, ApiError> {
     let facts = state.facts();
     let app = caller.accessible_app(&facts, &app)?;
-    Ok(ok(&detail(&facts, find_hostname(&facts, app, &hostname)?, clock::unix_ms())))
+    Ok(ok(&detail(&facts, find_hostname(&facts, app, &hostname)?, coverage(&state, app)?, clock::unix_ms())))
 }
 
 async fn add_acme(
@@ -121,7 +138,8 @@ async fn add_acme(
     claim::claim(&state, &caller, (id, &host), true, body.vouch).await?;
     let facts = state.facts();
     let app = facts.app(id).ok_or_else(|| ApiError::not_found("app"))?;
-    let detail = detail(&facts, find_hostname(&facts, app, host.as_str())?, clock::unix_ms());
+    let detail =
+        detail(&facts, find_hostname(&facts, app, host.as_str())?, coverage(&state, app)?, clock::unix_ms());
     Ok(json(StatusCode::CREATED, &detail))
 }
 
@@ -141,7 +159,8 @@ async fn add_custom(
     state.propose(Command::PutCertificate { app: id, certificate }).await?;
     let facts = state.facts();
     let app = facts.app(id).ok_or_else(|| ApiError::not_found("app"))?;
-    let detail = detail(&facts, find_hostname(&facts, app, host.as_str())?, clock::unix_ms());
+    let detail =
+        detail(&facts, find_hostname(&facts, app, host.as_str())?, coverage(&state, app)?, clock::unix_ms());
     Ok(json(StatusCode::CREATED, &CertificateDetail { warning, ..detail }))
 }
 
@@ -155,7 +174,8 @@ async fn check(
     let name = find_hostname(&facts, app, &hostname)?.name.clone();
     let records = claim::look_up_records(&state, app.id, &name).await?;
     let facts = state.facts();
-    let detail = detail(&facts, find_hostname(&facts, app, name.as_str())?, clock::unix_ms());
+    let detail =
+        detail(&facts, find_hostname(&facts, app, name.as_str())?, coverage(&state, app)?, clock::unix_ms());
     Ok(ok(&CertificateCheck { detail, dns_records: dns_records(records) }))
 }
 
@@ -181,7 +201,12 @@ async fn remove_acme(
     let name = find_hostname(&facts, app, &hostname)?.name.clone();
     state.propose(Command::StopAcme { app: app.id, name: name.clone() }).await?;
     let facts = state.facts();
-    Ok(ok(&detail(&facts, find_hostname(&facts, app, name.as_str())?, clock::unix_ms())))
+    Ok(ok(&detail(
+        &facts,
+        find_hostname(&facts, app, name.as_str())?,
+        coverage(&state, app)?,
+        clock::unix_ms(),
+    )))
 }
 
 async fn remove_custom(
@@ -195,7 +220,8 @@ async fn remove_custom(
     let command = Command::RemoveCertificate { app: app.id, name: name.clone(), source: Source::Custom };
     state.propose(command).await?;
     let facts = state.facts();
-    let detail = detail(&facts, find_hostname(&facts, app, name.as_str())?, clock::unix_ms());
+    let detail =
+        detail(&facts, find_hostname(&facts, app, name.as_str())?, coverage(&state, app)?, clock::unix_ms());
     let has_no_certificate = !detail.configured;
     let warning =
         has_no_certificate.then(|| format!("{name} has no certificate now: TLS clients are refused"));

@@ -19,6 +19,7 @@ use skein_model::machine::MachineConfig;
 use skein_model::region::{RegionCode, Regions};
 use skein_model::{AppId, NetworkId, NetworkName};
 
+pub(crate) use self::claims::ports_of;
 use super::ApiState;
 use super::auth::Caller;
 use super::body::{JsonBody, Params, no_content, ok};
@@ -190,7 +191,7 @@ async fn allocate(
         }
     };
     check_app_ports(&state, app, configs(&state, app.id).iter().map(|config| &**config))?;
-    let ports = claims::ports_of(&state, app.id)?;
+    let ports = ports_of(&state, app.id)?;
     if kind == AddressKind::SharedV4 {
         check_ports_for_shared_address(configs(&state, app.id).iter().map(|config| &**config))?;
         claims::check_unclaimed(&facts, app.id, ports.iter().filter(|range| range.is_by_name()))?;

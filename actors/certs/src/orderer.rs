@@ -10,10 +10,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use skein_clock as clock;
-use skein_cluster::BoxFuture;
 use skein_cluster::certificates::CertificateRequest;
 use skein_cluster::identity::DataKey;
 use skein_cluster::sealed::acme_account_context as context;
+use skein_cluster::{BoxFuture, ClusterViewReader};
 use skein_entropy::Entropy;
 use skein_events::EventKind;
 use skein_model::domain::due::{CertificateAction, DueHost};
@@ -43,6 +43,8 @@ const MAX_CONCURRENT: usize = 8;
 const CHECK_INTERVAL: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(3600));
 /// Changes of the cluster store within this time are handled together.
 const DEBOUNCE: Duration = Duration::from_millis(20);
+/// The least time between two looks at the ports of all apps.
+const PORTS_INTERVAL: Duration = Duration::from_secs(1);
 /// The time to wait until this node's copy of the cluster store contains a change that the node has made.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(10);
 /// After this many failures, an order is not repeated immediately.
@@ -71,6 +73,21 @@ impl std::fmt::Debug for Orderer {
     }
 }
 
+/// Returns when other apps than `known` can't use the wildcard. Ports come by gossip, and not by the cluster store.
+async fn until_other_apps_need_own(reader: &ClusterViewReader, known: &BTreeSet<AppId>) {
+    let mut versions = reader.watch();
+    loop {
+        versions.mark_unchanged();
+        if reader.load().apps_that_need_own_certificates() != *known {
+            return;
+        }
+        if versions.changed().await.is_err() {
+            return std::future::pending().await;
+        }
+        tokio::time::sleep(PORTS_INTERVAL).await;
+    }
+}
+
 /// A host name and its state when the work on it started.
 struct PendingHost {
     host: HostName,
@@ -94,8 +111,8 @@ impl Orderer {
         Self { config, node, cluster_store, resolver, data_key, barrier, authority, validation_limit }
     }
 
-    /// Processes host names until cancelled.
-    pub async fn run(self: Arc<Self>, cancel: CancellationToken) {
+    /// Processes host names until cancelled. `reader` tells which apps can't use the wildcard.
+    pub async fn run(self: Arc<Self>, reader: ClusterViewReader, cancel: CancellationToken) {
         let mut states = self.cluster_store.watch();
         let mut work = JoinSet::new();
         let mut busy = BTreeSet::new();
@@ -116,7 +133,8 @@ impl Orderer {
                 }
             }
             let suggested = |certificate: &Certificate| renewals.renewal_time_ms(certificate);
-            let mut due_hosts = due::due(&facts, self.config.directory.is_some(), &suggested);
+            let need_own = reader.load().apps_that_need_own_certificates();
+            let mut due_hosts = due::due(&facts, self.config.directory.is_some(), &need_own, &suggested);
             due_hosts.retain(|due| {
                 due.need == CertificateAction::Proof || !renewals.is_unasked(&facts, &due.host)
             });
@@ -158,6 +176,7 @@ impl Orderer {
             tokio::select! {
                 () = cancel.cancelled() => break,
                 () = tokio::time::sleep(wait) => {}
+                () = until_other_apps_need_own(&reader, &need_own), if facts.wildcard().is_some() => {}
                 changed = states.changed() => {
                     if changed.is_err() {
                         break;

@@ -518,7 +518,7 @@ impl Edge {
                 region,
                 host,
             ),
-            crate::client::tls::expiry::render(&cluster_view.cluster_store, clock::unix_ms(), region, host),
+            crate::client::tls::expiry::render(&cluster_view, clock::unix_ms(), region, host),
             state.replay_cache.render(state.now_ms(), state.edges.undelivered(), region, host),
             self.0.udp.metrics(),
         ];

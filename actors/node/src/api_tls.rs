@@ -21,6 +21,7 @@ use skein_descriptors::{DescriptorShortage, DescriptorUse};
 use skein_http::ServerOptions;
 use skein_model::HostName;
 use skein_model::facts::Entrance;
+use skein_model::tls::Coverage;
 use skein_storage::cluster_store::ClusterStore;
 use skein_supervise::TaskGroup;
 use tokio::net::{TcpListener, TcpStream};
@@ -57,7 +58,7 @@ impl Certificates {
         let facts = self.cluster_store.state();
         if let Some(name) = self.public_name.as_ref().map(HostName::as_str).filter(|name| asked == Some(name))
             && let Some(hostname) = facts.hostname_for(name)
-            && let Some(public) = self.public.of(&facts, hostname.app, name, false)?
+            && let Some(public) = self.public.of(&facts, hostname.app, name, false, Coverage::Any)?
         {
             return Ok(public);
         }

@@ -60,7 +60,7 @@ pub(super) async fn run(
     data_key: DataKey,
     cancel: CancellationToken,
 ) {
-    let Convergence { number, cluster_store, .. } = convergence.clone();
+    let Convergence { number, cluster_store, reader, .. } = convergence.clone();
     let barrier = move || -> BoxFuture<'static, Result<(), String>> {
         let convergence = convergence.clone();
         Box::pin(
@@ -68,5 +68,5 @@ pub(super) async fn run(
         )
     };
     let orderer = Orderer::new(config, number, cluster_store, resolver, data_key, Arc::new(barrier));
-    Arc::new(orderer).run(cancel).await;
+    Arc::new(orderer).run(reader, cancel).await;
 }

@@ -1,16 +1,16 @@
 //! Logs certificates that expire soon, once a day for each. The cluster store's leader reports the certificates of host
 //! names; every node reports its own certificate and the cluster's certificate authority.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
 use skein_clock as clock;
-use skein_cluster::certificate_time;
 use skein_cluster::identity::{Identity, expires_at_ms};
+use skein_cluster::{ClusterViewReader, certificate_time};
 use skein_model::facts::{Facts, Source};
-use skein_model::{HostName, NodeNumber};
+use skein_model::{AppId, HostName, NodeNumber};
 use skein_progress as progress;
 use skein_storage::cluster_store::ClusterStore;
 use tokio_util::sync::CancellationToken;
@@ -28,10 +28,15 @@ struct LastWarnings(BTreeMap<(HostName, Source), u64>);
 
 impl LastWarnings {
     /// The certificates to warn about now.
-    fn due<'f>(&mut self, facts: &'f Facts, now_ms: u64) -> Vec<ExpiringCertificate<'f>> {
+    fn due<'f>(
+        &mut self,
+        facts: &'f Facts,
+        need_own: BTreeSet<AppId>,
+        now_ms: u64,
+    ) -> Vec<ExpiringCertificate<'f>> {
         let previous = std::mem::take(&mut self.0);
         let mut due = Vec::new();
-        for (app, certificate) in facts.expiring_certificates(now_ms) {
+        for (app, certificate) in facts.expiring_certificates(now_ms, need_own) {
             let key = (certificate.host.clone(), certificate.source);
             let last = previous.get(&key).copied().filter(|last| now_ms < last + DAY_MS);
             if last.is_none() {
@@ -84,11 +89,16 @@ fn warn_about_node_certificates(identity: &Identity, now_ms: u64) {
 }
 
 /// Checks the certificates until cancelled.
-pub(super) async fn run(cluster_store: ClusterStore, identity: Arc<Identity>, cancel: CancellationToken) {
+pub(super) async fn run(
+    cluster_store: ClusterStore,
+    reader: ClusterViewReader,
+    identity: Arc<Identity>,
+    cancel: CancellationToken,
+) {
     tokio::select! {
         () = cancel.cancelled() => {}
         never = check_node_certificates(&identity) => match never {},
-        never = check_host_certificates(&cluster_store, identity.number()) => match never {},
+        never = check_host_certificates(&cluster_store, &reader, identity.number()) => match never {},
     }
 }
 
@@ -106,7 +116,11 @@ async fn check_node_certificates(identity: &Identity) -> Infallible {
     }
 }
 
-async fn check_host_certificates(cluster_store: &ClusterStore, own: NodeNumber) -> Infallible {
+async fn check_host_certificates(
+    cluster_store: &ClusterStore,
+    reader: &ClusterViewReader,
+    own: NodeNumber,
+) -> Infallible {
     let mut warned = LastWarnings::default();
     let mut ticks = tokio::time::interval(CHECK_INTERVAL);
     loop {
@@ -116,7 +130,7 @@ async fn check_host_certificates(cluster_store: &ClusterStore, own: NodeNumber) 
             continue;
         }
         for ExpiringCertificate { app, host, source, expires_at_ms } in
-            warned.due(&cluster_store.state(), now_ms)
+            warned.due(&cluster_store.state(), reader.load().apps_that_need_own_certificates(), now_ms)
         {
             let ends_in_days = expires_at_ms.saturating_sub(now_ms) / DAY_MS;
             let remedy = source.remedy(host.as_str(), app);
@@ -134,7 +148,7 @@ async fn check_host_certificates(cluster_store: &ClusterStore, own: NodeNumber) 
 #[cfg(test)]
 mod tests {
     use skein_model::facts::{App, Certificate, Fact, HostnameEntry};
-    use skein_model::{AppId, NetworkId, OrgId};
+    use skein_model::{NetworkId, OrgId};
     use ulid::Ulid;
 
     use super::*;
@@ -175,7 +189,7 @@ mod tests {
         let facts = facts(&[("a.example.org", 20 * DAY), ("b.example.org", 99 * DAY)]);
         let mut due = |now_ms| {
             warned
-                .due(&facts, now_ms)
+                .due(&facts, BTreeSet::new(), now_ms)
                 .iter()
                 .map(|certificate| certificate.host.to_string())
                 .collect::<Vec<_>>()
@@ -206,8 +220,8 @@ mod tests {
     #[test]
     fn replaced_certificate_is_reported_only_when_the_new_one_expires() {
         let mut warned = LastWarnings::default();
-        assert_eq!(warned.due(&facts(&[("a.example.org", DAY)]), 0).len(), 1);
-        assert!(warned.due(&facts(&[("a.example.org", 90 * DAY)]), 1).is_empty());
-        assert_eq!(warned.due(&facts(&[("a.example.org", DAY)]), 2).len(), 1);
+        assert_eq!(warned.due(&facts(&[("a.example.org", DAY)]), BTreeSet::new(), 0).len(), 1);
+        assert!(warned.due(&facts(&[("a.example.org", 90 * DAY)]), BTreeSet::new(), 1).is_empty());
+        assert_eq!(warned.due(&facts(&[("a.example.org", DAY)]), BTreeSet::new(), 2).len(), 1);
     }
 }

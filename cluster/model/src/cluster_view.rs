@@ -24,6 +24,7 @@ use crate::machine::{MachineConfig, MachineState};
 use crate::record::MachineRecord;
 use crate::region::RegionCode;
 use crate::service::{PublicPort, ServicePorts};
+use crate::tls::Coverage;
 
 /// The gossip state of a node at one moment.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -130,6 +131,11 @@ impl AppView {
         ServicePorts::of(self.machines.values().filter_map(|machine| machine.last_config()).map(Arc::as_ref))
     }
 
+    /// Whether a port of the app can't use the wildcard certificate of the base domain.
+    pub fn needs_own_certificate(&self) -> bool {
+        self.ports().iter().any(|ports| ports.coverage == Coverage::OwnNames)
+    }
+
     /// Whether any Machine of the app has a service at this public port.
     pub fn has_service(&self, port: PublicPort) -> bool {
         let mut configs = self.machines.values().filter_map(|machine| machine.last_config());
@@ -153,6 +159,11 @@ pub struct ClusterView {
 }
 
 impl ClusterView {
+    /// The apps for which [`AppView::needs_own_certificate`] holds.
+    pub fn apps_that_need_own_certificates(&self) -> BTreeSet<AppId> {
+        self.apps.values().filter(|view| view.needs_own_certificate()).map(|view| view.app.id).collect()
+    }
+
     pub fn app_by_name(&self, name: &str) -> Option<&Arc<AppView>> {
         self.apps.get(&self.cluster_store.app_by_name(name)?.id)
     }

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::load::Limits;
 use crate::machine::{MachineConfig, Port, Service};
+use crate::tls::Coverage;
 
 /// A public port of an app. TCP and UDP services may have the same number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -169,6 +170,7 @@ pub struct ServicePorts {
     pub is_udp: bool,
     /// [`HandlerChain::Raw`] for UDP.
     pub chain: HandlerChain,
+    pub coverage: Coverage,
 }
 
 impl ServicePorts {
@@ -182,7 +184,8 @@ impl ServicePorts {
                 // The edge serves no port with invalid handlers.
                 let Ok(chain) = chain else { continue };
                 let (first, last) = port.range().into_inner();
-                ranges.insert(Self { first, last, is_udp, chain });
+                let coverage = Coverage::of(chain, port.tls_options.as_deref());
+                ranges.insert(Self { first, last, is_udp, chain, coverage });
             }
         }
         ranges

@@ -92,6 +92,35 @@ impl TlsSettings {
     }
 }
 
+/// Which host names the certificate of a port may cover.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Coverage {
+    Any,
+    /// No name of another app.
+    OwnNames,
+}
+
+impl Coverage {
+    /// A browser reuses an HTTP/2 connection for each name of its certificate (RFC 9113 section 9.1.1). With the handler
+    /// `http` the edge refuses requests for other apps, and `pg_tls` closes a connection that is not for PostgreSQL.
+    /// With the other handlers, the app would get those requests and their cookies.
+    pub fn of(chain: HandlerChain, options: Option<&TlsOptions>) -> Self {
+        let alpn = options.and_then(|options| options.alpn.as_deref()).unwrap_or_default();
+        match chain {
+            HandlerChain::Tls | HandlerChain::TlsProxyProto if alpn.iter().any(|name| name == "h2") => {
+                Self::OwnNames
+            }
+            HandlerChain::Tls
+            | HandlerChain::TlsProxyProto
+            | HandlerChain::TlsHttp
+            | HandlerChain::PgTls
+            | HandlerChain::Http
+            | HandlerChain::Raw
+            | HandlerChain::ProxyProto => Self::Any,
+        }
+    }
+}
+
 /// Whether the host names below this base domain resolve only to the local host (RFC 6761 section 6.3), so
 /// that the local CA can issue their certificates.
 pub fn is_local(base_domain: &str) -> bool {

@@ -6,8 +6,8 @@ use std::collections::BTreeSet;
 use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::CertifiedKey;
-use skein_model::HostName;
-use skein_model::facts::{Certificate, Source};
+use skein_model::facts::{Certificate, Facts, Source};
+use skein_model::{AppId, HostName};
 use time::OffsetDateTime;
 use x509_parser::certificate::X509Certificate;
 use x509_parser::extensions::GeneralName;
@@ -143,6 +143,14 @@ pub fn describe(certificate: &[u8]) -> Option<CertificateDetails> {
     let name = name.and_then(|name| name.as_str().ok()).map_or_else(|| issuer.to_string(), str::to_owned);
     let rsa = matches!(parsed.public_key().parsed(), Ok(x509_parser::public_key::PublicKey::RSA(_)));
     Some(CertificateDetails { issuer: name, kind: if rsa { KeyKind::Rsa } else { KeyKind::Curve } })
+}
+
+/// Whether a client would accept a certificate for a host name of another app than `app`. A certificate that can't be
+/// read counts as one.
+pub fn covers_other_apps(facts: &Facts, app: AppId, certificate: &Certificate) -> bool {
+    let leaf = certificate.chain.first().and_then(|leaf| x509_parser::parse_x509_certificate(leaf).ok());
+    let names = leaf.and_then(|(_, leaf)| names(&leaf).ok());
+    names.is_none_or(|names| names.iter().any(|name| facts.covers_other_app(app, name.trim_end_matches('.'))))
 }
 
 /// Normalizes PEM text from editors, environment variables and JSON files: removes byte order

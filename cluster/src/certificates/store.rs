@@ -11,9 +11,10 @@ use rustls::crypto::CryptoProvider;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::CertifiedKey;
 use skein_model::facts::{Certificate, Facts, Source};
+use skein_model::tls::Coverage;
 use skein_model::{AppId, HostName};
 
-use super::import::key_context;
+use super::import::{covers_other_apps, key_context};
 use super::{LocalCertificates, RootError};
 use crate::backhaul::tls::provider;
 use crate::identity::DataKey;
@@ -89,8 +90,9 @@ impl ClusterCertificates {
         app: AppId,
         name: &str,
         is_default_name: bool,
+        coverage: Coverage,
     ) -> Result<Option<Arc<CertifiedKey>>, CertificateError> {
-        let key = self.choose(facts, app, name, is_default_name)?;
+        let key = self.choose(facts, app, name, is_default_name, coverage)?;
         if self.has_expired.load(Ordering::Relaxed) && key.is_some() && self.expired.load().contains(name) {
             return Ok(self.local.issue_expired(facts, name)?.or(key));
         }
@@ -104,9 +106,12 @@ impl ClusterCertificates {
         app: AppId,
         name: &str,
         is_default_name: bool,
+        coverage: Coverage,
     ) -> Result<Option<Arc<CertifiedKey>>, CertificateError> {
         let now_ms = clock::unix_ms();
-        let registered = facts.certificate_for(app, name, now_ms);
+        let registered = facts.certificate_among(app, name, now_ms, |certificate| {
+            coverage == Coverage::Any || !covers_other_apps(facts, app, certificate)
+        });
         if let Some(certificate) = registered.filter(|certificate| now_ms < certificate.not_after_ms) {
             return self.open(facts, certificate).map(Some);
         }

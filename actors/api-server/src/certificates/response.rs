@@ -10,6 +10,7 @@ use skein_clock as clock;
 use skein_cluster::certificates::{KeyKind, describe, missing_issuer};
 use skein_model::domain::{Configured, ExpectedRecords, Records};
 use skein_model::facts::{AddressKind, Certificate, Facts, HostnameEntry, Issuance, Source};
+use skein_model::tls::Coverage;
 
 /// The status of a host name. `certificates` may include some that must not be served.
 pub(super) fn status(facts: &Facts, certificates: &[&Certificate], now_ms: u64) -> &'static str {
@@ -25,17 +26,28 @@ pub(super) fn status(facts: &Facts, certificates: &[&Certificate], now_ms: u64) 
     }
 }
 
-/// The certificates of a host name. The own name of an app also has those of the wildcard.
-fn certificates_of<'f>(facts: &'f Facts, hostname: &HostnameEntry) -> Vec<&'f Certificate> {
+/// The certificates of a host name. The own name of an app also has those of the wildcard, if all its ports
+/// can use them.
+fn certificates_of<'f>(
+    facts: &'f Facts,
+    hostname: &HostnameEntry,
+    coverage: Coverage,
+) -> Vec<&'f Certificate> {
     let name = hostname.name.as_str();
     let own = [Source::Custom, Source::Acme].into_iter().filter_map(|source| facts.certificate(name, source));
-    let of_wildcard = facts.is_own_name(hostname.app, name).then(|| facts.wildcard_certificates());
+    let uses_wildcard = coverage == Coverage::Any && facts.is_own_name(hostname.app, name);
+    let of_wildcard = uses_wildcard.then(|| facts.wildcard_certificates());
     own.chain(of_wildcard.into_iter().flatten()).map(|certificate| &**certificate).collect()
 }
 
 /// The entry of a host name in a list.
-pub(super) fn summary(facts: &Facts, hostname: &HostnameEntry, now_ms: u64) -> CertificateSummary {
-    let certificates = certificates_of(facts, hostname);
+pub(super) fn summary(
+    facts: &Facts,
+    hostname: &HostnameEntry,
+    coverage: Coverage,
+    now_ms: u64,
+) -> CertificateSummary {
+    let certificates = certificates_of(facts, hostname, coverage);
     let status = status(facts, &certificates, now_ms);
     let updated =
         certificates.iter().map(|certificate| certificate.created_ms).max().unwrap_or(hostname.created_ms);
@@ -61,8 +73,13 @@ pub(super) fn summary(facts: &Facts, hostname: &HostnameEntry, now_ms: u64) -> C
 }
 
 /// The detailed view of a single host name.
-pub(super) fn detail(facts: &Facts, hostname: &HostnameEntry, now_ms: u64) -> CertificateDetail {
-    let certificates = certificates_of(facts, hostname);
+pub(super) fn detail(
+    facts: &Facts,
+    hostname: &HostnameEntry,
+    coverage: Coverage,
+    now_ms: u64,
+) -> CertificateDetail {
+    let certificates = certificates_of(facts, hostname, coverage);
     let status = status(facts, &certificates, now_ms);
     let addresses = facts.dns_addresses(hostname.app);
     let (a, aaaa) = addresses.iter().map(|(ip, _)| *ip).partition(IpAddr::is_ipv4);

@@ -57,7 +57,7 @@ fn host_name_json_has_the_members_that_clients_read() {
     let imported = Fact::Certificate(certificate("*.example.org", Source::Custom, 9 * DAY));
     let facts = facts([hostname("*.example.org"), imported, owned("*.example.org", Proof::Text)]);
     let target = format!("example.org.{APP}._acme.apps.example.net").to_ascii_lowercase();
-    let response = detail(&facts, facts.hostname("*.example.org").unwrap(), DAY);
+    let response = detail(&facts, facts.hostname("*.example.org").unwrap(), Coverage::Any, DAY);
     assert_eq!(
         serde_json::to_value(response).unwrap(),
         json!({
@@ -98,7 +98,7 @@ fn status_is_that_of_the_best_certificate() {
         assert_eq!(status(&proven, &[&custom, &acme], now_ms), expected, "{now_ms}");
     }
     let facts = facts([hostname("a.example.org"), Fact::Certificate(custom), owned]);
-    let listed = summary(&facts, facts.hostname("a.example.org").unwrap(), DAY);
+    let listed = summary(&facts, facts.hostname("a.example.org").unwrap(), Coverage::Any, DAY);
     assert!(listed.has_custom_certificate && !listed.has_fly_certificate && !listed.configured);
     assert_eq!((listed.status.as_str(), listed.updated_at.as_str()), ("expired", "1970-01-01T00:00:01Z"));
 }
@@ -117,13 +117,13 @@ fn missing_dns_records_are_named_in_the_response() {
         at_ms: 1000,
     };
     let facts = facts([hostname(name), Fact::Issuance(issuance)]);
-    let response = detail(&facts, facts.hostname(name).unwrap(), DAY - 1);
+    let response = detail(&facts, facts.hostname(name).unwrap(), Coverage::Any, DAY - 1);
     assert_eq!(response.rate_limited_until.as_deref(), Some("1970-01-02T00:00:00Z"));
     assert!(response.validation.ownership_txt_configured && !response.validation.dns_configured);
     let [error] = &response.validation_errors[..] else { panic!("{response:?}") };
     assert_eq!((error.code.as_str(), error.timestamp.as_str()), ("no_address", "1970-01-01T00:00:01Z"));
     assert!(error.remediation.contains("a.example.org CNAME web.apps.example.net"), "{}", error.remediation);
-    let later = detail(&facts, facts.hostname(name).unwrap(), DAY);
+    let later = detail(&facts, facts.hostname(name).unwrap(), Coverage::Any, DAY);
     assert_eq!(later.rate_limited_until, None);
 }
 
@@ -134,7 +134,7 @@ fn names_are_listed_in_pages_and_filtered() {
     let mut listed_names = Vec::new();
     let mut cursor = String::new();
     loop {
-        let page = page(&facts, &app(), "example.org", &cursor, 2, 0);
+        let page = page(&facts, (&app(), Coverage::Any), "example.org", &cursor, 2, 0);
         assert_eq!(page.total_count, 5);
         listed_names.extend(page.certificates.into_iter().map(|entry| entry.hostname));
         cursor = page.next_cursor;
@@ -144,10 +144,10 @@ fn names_are_listed_in_pages_and_filtered() {
         assert!(listed_names.len() < 5 && listed_names.last() == Some(&cursor));
     }
     assert_eq!(listed_names, names);
-    let all = page(&facts, &app(), "", "", 500, 0);
+    let all = page(&facts, (&app(), Coverage::Any), "", "", 500, 0);
     assert_eq!((all.certificates.len(), all.next_cursor.as_str()), (6, ""));
     let other = App { id: AppId(Ulid(8)), ..app() };
-    assert_eq!(page(&facts, &other, "", "", 500, 0).total_count, 0);
+    assert_eq!(page(&facts, (&other, Coverage::Any), "", "", 500, 0).total_count, 0);
 }
 
 #[test]

@@ -7,6 +7,7 @@ use skein_clock as clock;
 use skein_cluster::certificates::import;
 use skein_model::HostName;
 use skein_model::facts::{Command, Facts, Source, WILDCARD_OWNER};
+use skein_model::tls::Coverage;
 
 use super::claim::look_up_records;
 use super::response::{detail, warning};
@@ -33,7 +34,8 @@ fn name(state: &ApiState) -> Result<HostName, ApiError> {
 
 fn current(state: &ApiState) -> Result<CertificateDetail, ApiError> {
     let facts = state.facts();
-    Ok(detail(&facts, facts.wildcard().ok_or_else(|| ApiError::not_found("certificate"))?, clock::unix_ms()))
+    let wildcard = facts.wildcard().ok_or_else(|| ApiError::not_found("certificate"))?;
+    Ok(detail(&facts, wildcard, Coverage::Any, clock::unix_ms()))
 }
 
 pub(super) async fn show(State(state): State<ApiState>) -> Result<Response, ApiError> {

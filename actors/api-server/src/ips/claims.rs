@@ -21,7 +21,7 @@ pub(super) fn allows_claims(facts: &Facts) -> bool {
 }
 
 /// The ports of an app's Machines, and those of a release that is under way.
-pub(super) fn ports_of(state: &ApiState, app: AppId) -> Result<BTreeSet<ServicePorts>, ApiError> {
+pub(crate) fn ports_of(state: &ApiState, app: AppId) -> Result<BTreeSet<ServicePorts>, ApiError> {
     let mut ports = state.node().reader.load().apps.get(&app).map(|view| view.ports()).unwrap_or_default();
     if let Some(release) = state.facts().latest_release(app).filter(|release| !release.status.has_ended()) {
         let Target { groups, .. } = read_target(release)?;

@@ -1,13 +1,19 @@
 //! `GET /skein/v1/apps/{app}/reach`: where clients reach each port of an app on servers, or why they do not.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use axum::extract::{Path, State};
 use axum::http::HeaderMap;
 use axum::response::Response;
 use skein_api_types::ips::ReachJson;
-use skein_model::facts::{AddressKind, App, ClosedPort, Facts, MAX_PUBLIC_PORTS, Refusal};
+use skein_clock as clock;
+use skein_cluster::certificates::covers_other_apps;
+use skein_model::facts::{
+    AddressKind, App, Certificate, ClosedPort, Facts, MAX_PUBLIC_PORTS, Refusal, Source,
+};
 use skein_model::service::ServicePorts;
+use skein_model::tls::Coverage;
 
 use super::claims::{allows_claims, ports_of};
 use super::servers::{Trial, try_everywhere};
@@ -85,5 +91,31 @@ fn of_range(facts: &Facts, app: &App, range: ServicePorts) -> ReachJson {
         }
         Ok(()) | Err(_) => {}
     }
+    if range.coverage == Coverage::OwnNames {
+        row.problems.extend(names_without_own_certificate(facts, app).into_iter().map(|host| {
+            let host = skein_model::id::quote_wildcard(&host);
+            format!(
+                "the port {range} of {name} passes HTTP/2 to the app, so it refuses clients of {host}, whose \
+                 certificate also covers other apps; get one of its own with `skein certs add {host} -a {name}` or \
+                 `skein certs import`, or use the handlers `tls` and `http` with `h2_backend`"
+            )
+        }));
+    }
     row
+}
+
+/// The app's host names that have only certificates which cover other apps, and for which no other is being ordered.
+fn names_without_own_certificate(facts: &Facts, app: &App) -> BTreeSet<String> {
+    let now_ms = clock::unix_ms();
+    let own = facts.settings().map(|settings| format!("{}.{}", app.name, settings.base_domain));
+    let custom = facts.hostnames().filter(|entry| entry.app == app.id).map(|entry| entry.name.to_string());
+    let lacks_own = |host: &String| {
+        let is_own = |certificate: &Certificate| !covers_other_apps(facts, app.id, certificate);
+        let is_ordered = facts.hostname(host).is_some_and(|entry| entry.acme)
+            && facts.certificate(host, Source::Acme).is_none();
+        !is_ordered
+            && facts.certificate_for(app.id, host, now_ms).is_some()
+            && facts.certificate_among(app.id, host, now_ms, is_own).is_none()
+    };
+    own.into_iter().chain(custom).filter(lacks_own).collect()
 }

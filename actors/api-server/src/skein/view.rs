@@ -36,7 +36,7 @@ pub(super) async fn status(State(state): State<ApiState>, caller: Caller) -> Res
         facts.settings().map(|settings| (settings.cluster.to_string(), settings.base_domain.clone()));
     let (cluster, base_domain) = settings.unwrap_or_default();
     let expiring = facts
-        .expiring_certificates(clock::unix_ms())
+        .expiring_certificates(clock::unix_ms(), node.reader.load().apps_that_need_own_certificates())
         .filter(|(app, _)| app.map_or(caller.is_operator(), |app| caller.can_access_app(app)));
     let expiring = expiring.map(|(app, certificate)| ExpiringJson {
         hostname: certificate.host.to_string(),

@@ -18,7 +18,7 @@ use skein_model::AppId;
 use skein_model::cluster_view::ClusterView;
 use skein_model::code::ErrorCode;
 use skein_model::service::HandlerChain;
-use skein_model::tls::TlsSettings;
+use skein_model::tls::{Coverage, TlsSettings};
 pub(crate) use stream::ClientTlsStream;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 use tokio_util::sync::CancellationToken;
@@ -60,6 +60,10 @@ enum HandshakeFailure {
     Hello(io::Error),
     #[error("no certificate for {0:?}")]
     NoCertificate(Option<String>),
+    #[error(
+        "no certificate for {0:?} that covers no other app, which a port needs that passes HTTP/2 to the app"
+    )]
+    NoOwnCertificate(String),
     #[error("the port speaks HTTP without TLS")]
     NotTls,
     #[error("the certificate cannot be used: {0}")]
@@ -75,7 +79,7 @@ impl HandshakeFailure {
             Self::NameLimit(_) => ErrorCode::PT02,
             Self::TimedOut => ErrorCode::PT08,
             Self::Hello(error) | Self::Handshake(error) => io_error_code(error),
-            Self::NoCertificate(_) | Self::NotTls => ErrorCode::PT05,
+            Self::NoCertificate(_) | Self::NoOwnCertificate(_) | Self::NotTls => ErrorCode::PT05,
             Self::Unusable(_) => ErrorCode::PT06,
         }
     }
@@ -257,9 +261,10 @@ fn choose(
         .map_err(|error| HandshakeFailure::Unusable(error.to_string()))?;
     let public = addresses.public.ip();
     let is_default = hosts::is_default_name(cluster_view, app, public, server_name);
+    let coverage = Coverage::of(chain, port.tls_options.as_deref());
     let certificate = |name: &str, is_default| {
         certificates
-            .of(&cluster_view.cluster_store, app.app.id, name, is_default)
+            .of(&cluster_view.cluster_store, app.app.id, name, is_default, coverage)
             .map_err(HandshakeFailure::Unusable)
     };
     let mut key = certificate(server_name, is_default)?;
@@ -274,7 +279,13 @@ fn choose(
     if key.is_none() && settings.self_signed {
         key = Some(certificates.self_signed().map_err(HandshakeFailure::Unusable)?);
     }
-    let key = key.ok_or(HandshakeFailure::NoCertificate(name))?;
-    let tickets = state.config.tickets.as_ref();
+    let (key, tickets) = match (key, coverage) {
+        (Some(key), Coverage::Any) => (key, state.config.tickets.as_ref()),
+        // A client that resumes a session goes by the certificate of its first handshake, when the port may have had
+        // other handlers.
+        (Some(key), Coverage::OwnNames) => (key, None),
+        (None, Coverage::Any) => return Err(HandshakeFailure::NoCertificate(name)),
+        (None, Coverage::OwnNames) => return Err(HandshakeFailure::NoOwnCertificate(server_name.to_owned())),
+    };
     Ok((app.app.id, chain, config(app.app.id, &settings, key, tickets)))
 }

@@ -16,6 +16,7 @@ use skein_cluster::certificates::{RootCa, ServerCertificate};
 use skein_edge::{Certificates, EdgeConfig};
 use skein_model::AppId;
 use skein_model::facts::Facts;
+use skein_model::tls::Coverage;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
@@ -55,6 +56,7 @@ impl Certificates for TestAuthority {
         _: AppId,
         name: &str,
         is_default_name: bool,
+        _: Coverage,
     ) -> Result<Option<Arc<CertifiedKey>>, String> {
         Ok(is_default_name.then(|| certified_key(self.0.certify(name).unwrap())))
     }

@@ -25,7 +25,7 @@ struct ImportSetup {
     cluster: TestCluster,
     /// The apps `hello` and `other`.
     apps: [AppId; 2],
-    _server: Server,
+    server: Server,
 }
 
 /// Creates a self-signed certificate for `names`: the chain, the key, and the certificate that a
@@ -51,7 +51,7 @@ impl ImportSetup {
             app
         });
         cluster.publish();
-        Self { cluster, apps, _server: server }
+        Self { cluster, apps, server }
     }
 
     fn store_certificate(&mut self, app: usize, certificate: Certificate) {
@@ -128,6 +128,36 @@ async fn exact_certificate_is_preferred_to_a_wildcard_even_of_another_app() {
         connect_tls(edge, "a.b.example.org", client_trusting(&wildcard, TLS_1_2_AND_1_3)).await.is_err(),
         "a wildcard matches one label only"
     );
+}
+
+/// A browser would send its requests for the other app over the same connection (RFC 9113 section 9.1.1).
+#[tokio::test]
+async fn port_that_passes_http2_to_the_app_presents_no_certificate_that_covers_another_app() {
+    let mut setup = ImportSetup::new().await;
+    let ports = r#"{"internal_port":8080,"ports":[
+        {"port":1001,"handlers":["tls"],"tls_options":{"alpn":["h2"]}},
+        {"port":1002,"handlers":["tls","proxy_proto"],"tls_options":{"alpn":["http/1.1","h2"]}},
+        {"port":1003,"handlers":["tls"],"tls_options":{"alpn":["http/1.1"]}},
+        {"port":1004,"handlers":["tls"]},
+        {"port":1005,"handlers":["tls","http"]}]}"#;
+    setup.cluster.machine(0, setup.apps[0], setup.server.address, ports);
+    setup.import(1, "other.example.org", &["other.example.org"]);
+    let host = "www.example.org";
+    for (further_name, open_ports) in [
+        ("*.example.org", 1003..=1005),
+        ("Other.example.org", 1003..=1005),
+        ("*.localhost", 1003..=1005),
+        ("other.localhost", 1003..=1005),
+        ("*.example.net", 1001..=1005),
+        ("hello.localhost", 1001..=1005),
+    ] {
+        let root = setup.import(0, host, &[host, further_name]);
+        for port in 1001..=1005 {
+            let edge = setup.cluster.map_shared(0, port).await;
+            let connected = connect_tls(edge, host, client_trusting(&root, TLS_1_2_AND_1_3)).await;
+            assert_eq!(connected.is_ok(), open_ports.contains(&port), "{further_name} at {port}");
+        }
+    }
 }
 
 /// Open connections keep their certificate. New handshakes get the new one.

@@ -48,9 +48,9 @@ pub(super) async fn start(
         format_level::run(cluster_store.clone(), number, backhaul.clone(), cancel)
     })
     .await?;
-    let NodeHandle { cluster_store, identity, .. } = node.clone();
+    let NodeHandle { cluster_store, reader, identity, .. } = node.clone();
     supervised_task::add(root, "certificate expiry", move |cancel| {
-        expiry::run(cluster_store.clone(), Arc::clone(&identity), cancel)
+        expiry::run(cluster_store.clone(), reader.clone(), Arc::clone(&identity), cancel)
     })
     .await?;
     if node.config.acme.app_certificates {

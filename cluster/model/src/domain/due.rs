@@ -1,8 +1,10 @@
 //! Decides what each host name needs next, and when: a check of ownership, a new certificate, or a renewal.
 
+use std::collections::BTreeSet;
+
 use super::{CertificateProblem, Configured, Proof, Reason};
 use crate::facts::{Certificate, Facts, HostnameEntry, Issuance, Source, WILDCARD_OWNER};
-use crate::id::HostName;
+use crate::id::{AppId, HostName};
 
 /// In milliseconds.
 const MINUTE: u64 = 60_000;
@@ -41,9 +43,14 @@ pub struct DueHost {
 ///
 /// `can_order` is whether this node has a certificate authority to order from. Without one, ownership is checked but no
 /// certificate is ordered. `suggested` returns the renewal time that the CA suggests for a certificate. Without
-/// one within the certificate's lifetime, [`renewal_ms`] applies.
-pub fn due(facts: &Facts, can_order: bool, suggested: &dyn Fn(&Certificate) -> Option<u64>) -> Vec<DueHost> {
-    let next_action = |hostname| next_action(facts, hostname, can_order, suggested);
+/// one within the certificate's lifetime, [`renewal_ms`] applies. The apps in `need_own` can't use the wildcard.
+pub fn due(
+    facts: &Facts,
+    can_order: bool,
+    need_own: &BTreeSet<AppId>,
+    suggested: &dyn Fn(&Certificate) -> Option<u64>,
+) -> Vec<DueHost> {
+    let next_action = |hostname| next_action(facts, hostname, can_order, need_own, suggested);
     let mut hosts: Vec<DueHost> = facts.hostnames().filter_map(|hostname| next_action(hostname)).collect();
     hosts.sort_by(|a, b| (a.at_ms, &a.host).cmp(&(b.at_ms, &b.host)));
     hosts
@@ -54,6 +61,7 @@ fn next_action(
     facts: &Facts,
     hostname: &HostnameEntry,
     can_order: bool,
+    need_own: &BTreeSet<AppId>,
     suggested: &dyn Fn(&Certificate) -> Option<u64>,
 ) -> Option<DueHost> {
     let name = hostname.name.as_str();
@@ -74,9 +82,10 @@ fn next_action(
         if hostname.app == WILDCARD_OWNER {
             let waiting = facts.hostnames().filter(|other| waits_for_wildcard(facts, other));
             earliest_ms = waiting.map(|other| other.created_ms).fold(earliest_ms, u64::min);
-        } else if waits_for_wildcard(facts, hostname) || shares_outage_with_wildcard(facts, hostname) {
-            return None;
-        } else if facts.is_own_name(hostname.app, name) {
+        } else if facts.is_own_name(hostname.app, name) && !need_own.contains(&hostname.app) {
+            if waits_for_wildcard(facts, hostname) || shares_outage_with_wildcard(facts, hostname) {
+                return None;
+            }
             earliest_ms = earliest_ms.max(facts.wildcard_suffices_until_ms());
         }
         return action(CertificateAction::Order, renewal_ms.max(earliest_ms));

@@ -244,15 +244,16 @@ fn actions_for_host_names_are_due_in_order() {
         due_host("failed.example.org", CertificateAction::Order, 77),
         due_host("held.example.org", CertificateAction::Order, renewed),
     ];
-    assert_eq!(due(&facts, true, &|_| None), expected);
-    let without_authority = due(&facts, false, &|_| None);
+    assert_eq!(due(&facts, true, &Default::default(), &|_| None), expected);
+    let without_authority = due(&facts, false, &Default::default(), &|_| None);
     assert!(
         without_authority.iter().all(|due| due.need == CertificateAction::Proof),
         "{without_authority:?}"
     );
     assert_eq!(without_authority.len(), 6);
 
-    let last_due = |suggested: u64| due(&facts, true, &|_| Some(suggested)).last().unwrap().clone();
+    let last_due =
+        |suggested: u64| due(&facts, true, &Default::default(), &|_| Some(suggested)).last().unwrap().clone();
     assert_eq!(
         last_due(DAY),
         due_host("held.example.org", CertificateAction::Order, DAY),

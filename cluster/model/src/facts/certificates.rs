@@ -45,20 +45,42 @@ impl Facts {
         prefix.is_some_and(|prefix| prefix.is_empty() || prefix.ends_with('.'))
     }
 
+    /// Whether a host name in lower case leads to another app than `app`. A name that begins with `*.` stands for
+    /// all names with one more label.
+    pub fn covers_other_app(&self, app: AppId, name: &str) -> bool {
+        let base = self.settings().map(|settings| settings.base_domain.as_str());
+        let is_foreign = |entry: &Arc<HostnameEntry>| entry.app != app;
+        match name.split_once('.') {
+            Some(("*", parent)) if Some(parent) == base => true,
+            Some(("*", parent)) => self.hostnames().any(|entry| {
+                let is_below = entry.name.as_str().split_once('.').is_some_and(|(_, rest)| rest == parent);
+                is_below && is_foreign(entry) && self.proof(entry.name.as_str()).is_some()
+            }),
+            Some((label, parent)) if Some(parent) == base => {
+                self.app_by_name(label).is_some_and(|other| other.id != app)
+            }
+            Some(_) | None => self.hostname_for(name).is_some_and(is_foreign),
+        }
+    }
+
     pub fn certificates(&self) -> impl Iterator<Item = &Arc<Certificate>> {
         self.certificates.iter()
     }
 
-    /// The certificates in use that have expired or expire soon, each with its app. The wildcard has none.
+    /// The certificates in use that have expired or expire soon, each with its app. The wildcard has none, and
+    /// replaces no certificate of the apps in `need_own`.
     pub fn expiring_certificates(
         &self,
         now_ms: u64,
+        need_own: BTreeSet<AppId>,
     ) -> impl Iterator<Item = (Option<&Arc<App>>, &Arc<Certificate>)> {
         let has_wildcard = now_ms < self.wildcard_suffices_until_ms();
         let soon = self.certificates().filter(move |certificate| certificate.expires_soon(now_ms));
         soon.filter_map(move |certificate| {
             let hostname = self.hostname(certificate.host.as_str())?;
-            let is_replaced = has_wildcard && self.is_own_name(hostname.app, hostname.name.as_str());
+            let is_replaced = has_wildcard
+                && self.is_own_name(hostname.app, hostname.name.as_str())
+                && !need_own.contains(&hostname.app);
             (!is_replaced).then(|| (self.app(hostname.app), certificate))
         })
     }
@@ -79,14 +101,28 @@ impl Facts {
     /// expired certificate is only used if there is no valid one, because the client then reports a precise
     /// error. Certificates of names without a proof of ownership are not used.
     pub fn certificate_for(&self, app: AppId, host: &str, now_ms: u64) -> Option<&Arc<Certificate>> {
+        self.certificate_among(app, host, now_ms, |_| true)
+    }
+
+    /// As [`Self::certificate_for`], among the certificates that are allowed.
+    pub fn certificate_among(
+        &self,
+        app: AppId,
+        host: &str,
+        now_ms: u64,
+        is_allowed: impl Fn(&Certificate) -> bool,
+    ) -> Option<&Arc<Certificate>> {
         let wildcard = wildcard(host);
         let names = std::iter::once(host).chain(wildcard.as_deref());
         let is_usable = |owner| owner == app || (owner == WILDCARD_OWNER && self.is_own_name(app, host));
         let own_names =
             names.filter(|name| self.hostname(name).is_some_and(|hostname| is_usable(hostname.app)));
         let of_name = |name| [Source::Custom, Source::Acme].map(|source| self.certificate(name, source));
-        let found: Vec<_> =
-            own_names.flat_map(of_name).flatten().filter(|certificate| self.is_served(certificate)).collect();
+        let found: Vec<_> = own_names
+            .flat_map(of_name)
+            .flatten()
+            .filter(|certificate| self.is_served(certificate) && is_allowed(certificate))
+            .collect();
         let valid = found.iter().find(|certificate| now_ms < certificate.not_after_ms);
         valid.or(found.first()).copied()
     }

@@ -85,7 +85,7 @@ impl Servers {
     }
 
     fn due_now(&self) -> Vec<String> {
-        due(&self.facts, true, &|_| None)
+        due(&self.facts, true, &Default::default(), &|_| None)
             .iter()
             .filter(|due| due.at_ms <= self.now_ms)
             .map(|due| due.host.to_string())
@@ -233,6 +233,49 @@ fn apps_order_their_own_certificates_only_while_the_wildcard_fails() {
     assert!(servers.facts.certificate_for(DB, "web.apps.test", 0).is_none());
     servers.now_ms = LIFETIME_MS - 1;
     assert_eq!(servers.due_now(), ["*.apps.test", "web.apps.test"]);
+}
+
+#[test]
+fn app_that_cannot_use_the_wildcard_orders_and_renews_its_own_certificate() {
+    let mut servers = servers_with_wildcard();
+    servers.certify(WILDCARD_OWNER, "*.apps.test");
+    servers.publish(WEB);
+    servers.publish(DB);
+    let due = due(&servers.facts, true, &[DB].into(), &|_| None);
+    let due_now = due.iter().filter(|due| due.at_ms <= servers.now_ms);
+    assert_eq!(Vec::from_iter(due_now.map(|due| due.host.as_str())), ["db.apps.test"]);
+
+    servers.certify(WEB, "web.apps.test");
+    servers.certify(DB, "db.apps.test");
+    let soon_ms = servers.facts.wildcard_suffices_until_ms() - 1;
+    let expiring = servers.facts.expiring_certificates(soon_ms, [DB].into());
+    let expiring = Vec::from_iter(expiring.map(|(_, certificate)| certificate.host.as_str()));
+    assert_eq!(expiring, ["*.apps.test", "db.apps.test"]);
+}
+
+#[test]
+fn name_covers_another_app_if_it_leads_to_one() {
+    let mut servers = servers_with_wildcard();
+    for (app, name, proof) in [
+        (DB, "db.example.org", Some(crate::domain::Proof::Text)),
+        (DB, "*.example.net", Some(crate::domain::Proof::Text)),
+        (WEB, "web.example.net", Some(crate::domain::Proof::Text)),
+        (DB, "unproven.example.com", None),
+    ] {
+        servers
+            .apply(Command::ClaimHostname { app, name: host(name), acme: false, proof, from: None })
+            .unwrap();
+    }
+    for name in
+        ["*.apps.test", "db.apps.test", "db.example.org", "*.example.org", "a.example.net", "*.example.net"]
+    {
+        assert!(servers.facts.covers_other_app(WEB, name), "{name}");
+    }
+    for name in
+        ["web.apps.test", "none.apps.test", "web.example.net", "*.example.com", "*.db.example.org", ""]
+    {
+        assert!(!servers.facts.covers_other_app(WEB, name), "{name}");
+    }
 }
 
 #[test]

@@ -54,7 +54,7 @@ impl Fixture {
     }
 
     fn served_certificate(&self, name: &str, is_default_name: bool) -> Option<Vec<u8>> {
-        let key = self.edge.of(&self.facts, APP, name, is_default_name).unwrap()?;
+        let key = self.edge.of(&self.facts, APP, name, is_default_name, Coverage::Any).unwrap()?;
         Some(key.end_entity_cert().unwrap().to_vec())
     }
 }
@@ -65,8 +65,10 @@ fn imported_certificate_is_served_replaced_and_removed_at_once() {
     assert_eq!(fixture.served_certificate("www.example.org", false), None);
     let first = fixture.import("www.example.org");
     assert_eq!(fixture.served_certificate("www.example.org", false).as_ref(), Some(&first.chain[0]));
-    let before = fixture.edge.of(&fixture.facts, APP, "www.example.org", false).unwrap().unwrap();
-    let again = fixture.edge.of(&fixture.facts, APP, "www.example.org", false).unwrap().unwrap();
+    let before =
+        fixture.edge.of(&fixture.facts, APP, "www.example.org", false, Coverage::Any).unwrap().unwrap();
+    let again =
+        fixture.edge.of(&fixture.facts, APP, "www.example.org", false, Coverage::Any).unwrap().unwrap();
     assert!(Arc::ptr_eq(&before, &again), "the key is decrypted only once");
     let second = fixture.import("www.example.org");
     assert_eq!(fixture.served_certificate("www.example.org", false).as_ref(), Some(&second.chain[0]));
@@ -106,7 +108,7 @@ fn key_that_cannot_be_decrypted_is_an_error_with_the_host_name() {
     // The key was encrypted for another host name.
     let host: HostName = "other.example.org".parse().unwrap();
     fixture.apply(Command::PutCertificate { app: APP, certificate: Certificate { host, ..imported } });
-    let error = fixture.edge.of(&fixture.facts, APP, "other.example.org", false).unwrap_err();
+    let error = fixture.edge.of(&fixture.facts, APP, "other.example.org", false, Coverage::Any).unwrap_err();
     assert!(error.to_string().starts_with("the certificate of other.example.org: "), "{error}");
 }
 

@@ -179,7 +179,7 @@ fn certificate_is_reported_from_two_weeks_before_its_expiry() {
     fixture.put(1, "soon.example.org", Source::Custom, 20 * DAY).unwrap();
     fixture.put(2, "late.example.org", Source::Acme, 40 * DAY).unwrap();
     let expiring = |now_ms| -> Vec<String> {
-        let expiring = fixture.state.expiring_certificates(now_ms);
+        let expiring = fixture.state.expiring_certificates(now_ms, Default::default());
         expiring.map(|(app, certificate)| format!("{} {}", app.unwrap().name, certificate.host)).collect()
     };
     assert!(expiring(6 * DAY - 1).is_empty());
