@@ -8,6 +8,7 @@ pub(crate) mod config_wait;
 pub(crate) mod connection;
 pub(crate) mod context;
 mod half_close;
+mod host_guard;
 pub(crate) mod http;
 mod http1;
 pub(crate) mod limit;

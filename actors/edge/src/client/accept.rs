@@ -18,6 +18,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
+use crate::client::host_guard::HostGuard;
 use crate::client::limit::{Permit, PortLimit};
 use crate::client::{config_wait, http, postgres, proxy_header, tls};
 use crate::proxy::hosts::{self, PortHandlers};
@@ -101,12 +102,16 @@ async fn open(
             http::begin(state, addresses, BatchedWriter::new(stream), None, connections, permit).await
         }
         HandlerChain::Raw | HandlerChain::ProxyProto => {
-            let app = state
-                .reader
-                .load()
-                .cluster_store
-                .app_at(addresses.public.ip(), addresses.public.port().into())?;
-            Some(Box::pin(serve_raw(state, addresses, app, stream, connections)))
+            let facts = &state.reader.load().cluster_store;
+            let app = facts.app_at(addresses.public.ip(), addresses.public.port().into())?;
+            let mut stream = match facts.app_of_address(addresses.public.ip()) {
+                Some(_) => HostGuard::open(stream),
+                None => HostGuard::of_claim(stream, app, state.reader.clone()),
+            };
+            Some(Box::pin(async move {
+                serve_raw(state, addresses, app, &mut stream, connections).await;
+                stream.close().await;
+            }))
         }
         HandlerChain::TlsHttp | HandlerChain::Tls | HandlerChain::TlsProxyProto => {
             // Boxed: this future is large, and connections without TLS do not need it.

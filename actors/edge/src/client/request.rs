@@ -324,7 +324,14 @@ fn resolve<'s>(
     })?;
     let app = hosts::app(cluster_view, addresses.public.ip(), &host)?;
     let replay_cache_host = state.replay_cache.has_entries(app.app.id).then(|| Box::from(&*host));
-    Ok(Destination { app, replay_cache_host, service: hosts::service(app, addresses.public.port()) })
+    let port = addresses.public.port();
+    let owner = cluster_view.cluster_store.claimant(port.into());
+    if owner.is_some_and(|owner| owner != app.app.id)
+        && cluster_view.cluster_store.is_shared(addresses.public.ip())
+    {
+        return Err(Reply::NoService(port));
+    }
+    Ok(Destination { app, replay_cache_host, service: hosts::service(app, port) })
 }
 
 /// Builds the request for the app's Machine.

@@ -7,6 +7,7 @@ mod autostart;
 mod backend;
 mod balancers;
 mod challenges;
+mod claimed_ports;
 mod client_timeouts;
 mod cluster;
 mod compression;
