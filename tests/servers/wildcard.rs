@@ -1,5 +1,8 @@
-//! How many certificates the apps of one server need, with and without a wildcard.
+//! How many certificates the apps of one server need, with and without a wildcard, and which ports may use that.
 
+use serde_json::json;
+
+use crate::support::images::{Layer, Layout};
 use crate::support::rig::BASE_DOMAIN;
 use crate::world::{ACME, World};
 
@@ -28,7 +31,7 @@ fn get(app: &str, authority: &str) -> String {
 #[test]
 fn name_server_orders_one_certificate_for_all_apps() {
     require!(root);
-    require!("sshd", "ssh", "sudo", "pebble", "unbound", "busybox");
+    require!("sshd", "ssh", "sudo", "pebble", "unbound", "busybox", "nginx");
     let world = World::new();
     let _server = world.server(10);
     world.internet.write("/root/unbound.conf", UNBOUND);
@@ -40,6 +43,77 @@ fn name_server_orders_one_certificate_for_all_apps() {
         world.prints(&format!("skein certs list -a {app}"), &["active"]);
     }
     assert_eq!(issued(&world), 1);
+
+    write_http2_app(&world);
+    world.run("cd /srv/rpc; skein deploy; skein ips allocate-v4 --shared");
+    assert!(world.laptop.until(&get("rpc", "ca")).contains("answered by rpc"));
+    assert_eq!(issued(&world), 2, "an app that gets HTTP/2 itself has its own");
+}
+
+/// Writes the app `rpc`, whose port 443 passes HTTP/2 to nginx. Its first page sends a browser on to the shop.
+fn write_http2_app(world: &World) {
+    let nginx = format!(
+        r#"daemon off; master_process off; user root root; pid /nginx.pid; events {{}}
+        http {{
+          log_format seen "got $host $http_cookie"; access_log /dev/stdout seen; default_type text/html;
+          client_body_temp_path /t; proxy_temp_path /t; fastcgi_temp_path /t; uwsgi_temp_path /t; scgi_temp_path /t;
+          server {{ listen 8080 http2; return 200 'answered by rpc <script>
+            if (location.host.startsWith("rpc")) location = "https://shop.{BASE_DOMAIN}/"</script>'; }}
+        }}"#
+    );
+    let layer = Layer::busybox().installed(&["/usr/sbin/nginx"]).file("nginx.conf", nginx).bytes();
+    let start = "echo root:x:0:0::/:/bin/sh >> /etc/passwd; echo root:x:0: >> /etc/group; \
+        exec /usr/sbin/nginx -e stderr -c /nginx.conf";
+    Layout::new(world.laptop.path("/srv/rpc/image")).add("1", json!({"Cmd": ["sh", "-c", start]}), &[&layer]);
+    world.laptop.write(
+        "/srv/rpc/fly.toml",
+        "app = 'rpc'\nprimary_region = 'iad'\nbuild.image = 'oci:/srv/rpc/image:1'\n[[services]]\ninternal_port = 8080\n\
+         protocol = 'tcp'\nports = [{port = 443, handlers = ['tls'], tls_options = {alpn = ['h2']}}]\n",
+    );
+}
+
+#[test]
+fn chromium_sends_no_request_for_one_app_over_its_connection_to_another() {
+    require!(root);
+    require!("sshd", "ssh", "sudo", "openssl", "busybox", "nginx", "chromium");
+    let world = World::new();
+    let server = world.server(10);
+    world.init(&server);
+    world.write_shop("");
+    write_http2_app(&world);
+    let key = world.run(
+        "cd /root; openssl genpkey -quiet -algorithm ec -pkeyopt ec_paramgen_curve:P-256 -out key.pem
+        openssl pkey -in key.pem -pubout -outform der | openssl dgst -sha256 -binary | base64",
+    );
+    let import = |name: &str, app: &str| {
+        world.run(&format!(
+            "cd /root; openssl req -x509 -key key.pem -subj /CN=apps -out cert.pem -addext 'subjectAltName=DNS:{name}' \
+             -addext basicConstraints=CA:FALSE; skein certs import '{name}' {app} --fullchain cert.pem --private-key key.pem"
+        ))
+    };
+    let browse = || {
+        let command = format!(
+            "chromium --headless --no-sandbox --disable-gpu --disable-dev-shm-usage --disable-background-networking \
+             --password-store=basic --user-data-dir=$(mktemp -d) --ignore-certificate-errors-spki-list={} \
+             --host-resolver-rules='MAP *.{BASE_DOMAIN} 10.66.0.10, MAP * ~NOTFOUND' --virtual-time-budget=5000 \
+             --dump-dom https://rpc.{BASE_DOMAIN}/",
+            key.trim()
+        );
+        world.laptop.sh(&command).stdout
+    };
+    import(&format!("*.{BASE_DOMAIN}"), "");
+    world.run("skein deploy --env GREETING=from-the-shop");
+    world.run("skein orgs create acme; skein apps create rpc -o acme; cd /srv/rpc; skein deploy");
+
+    world.prints("skein ips allocate-v4 --shared -a rpc", &["passes HTTP/2", "skein certs import"]);
+    let page = browse();
+    assert!(!page.contains("answered by rpc") && !page.contains("from-the-shop"), "{page}");
+
+    import(&format!("rpc.{BASE_DOMAIN}"), "-a rpc");
+    let page = browse();
+    assert!(page.contains("from-the-shop"), "{page}");
+    let log = world.laptop.until("skein logs -a rpc --no-tail | grep 'got '");
+    assert!(log.contains("got rpc.") && !log.contains("got shop."), "{log}");
 }
 
 #[test]
