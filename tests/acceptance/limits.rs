@@ -1,4 +1,4 @@
-//! The sizes of Machines, in a virtual machine: the test must not change the cgroups of this host.
+//! The sizes and the freezer of Machines, in a virtual machine: the test must not change the cgroups of this host.
 
 use std::fs;
 use std::process::Command;
@@ -49,6 +49,11 @@ echo limits: $(cat $group/memory.max $group/cpu.max $group/pids.max /proc/$sleep
 calm=${group##*/}; inside() { skein machines exec -a a $(echo $calm | grep -oE '[0-9a-f]{14}') -- sh -c "$1" 2>&1; }
 echo inside: $(inside 'cd /sys/fs/cgroup; cat /proc/self/cgroup memory.max memory.swap.max')
 echo lifted: $(inside 'mkdir /g; mount -t cgroup2 x /g; echo max | tee /g/memory.max /sys/fs/cgroup/memory.max' > /dev/null; cat $group/memory.max)
+id=$(echo $calm | grep -oE '[0-9a-f]{14}'); state() { echo $(tail -n 1 $group/cgroup.events) $(cut -d ' ' -f 3 /proc/$sleeper/stat); }
+skein machines suspend -a a $id > /dev/null; echo suspended: $(state)
+skein machines start -a a $id > /dev/null; echo resumed: $(state) $(inside 'echo runs')
+skein machines suspend -a a $id > /dev/null; skein machines destroy -a a --force $id > /dev/null
+for _ in $(seq 60); do [ -e $group ] || break; sleep 0.5; done; echo left: $(ls $group/cgroup.procs /proc/$sleeper 2> /dev/null | wc -l)
 cat /log; poweroff -f"#;
 
 #[test]
@@ -89,6 +94,9 @@ fn machine_that_exceeds_its_memory_ends_alone_and_limits_outlast_a_restart() {
         "limits: 67108864 100000 100000 40 500",
         "inside: 0::/ 67108864 16777216",
         "lifted: 67108864",
+        "suspended: frozen 1 S",
+        "resumed: frozen 0 S runs",
+        "left: 0",
     ] {
         assert!(output.contains(expected), "{expected}: {output}");
     }

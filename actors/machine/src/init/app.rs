@@ -71,20 +71,31 @@ pub(super) fn start_first(process: &Process, confinement: &mut Confinement) -> R
         unshare(CloneFlags::CLONE_NEWPID)?;
         let program = Program::Named(reaper::PATH.to_owned());
         let reaper = Process { program, args: Vec::new(), env: Vec::new(), dir: "/".into(), run_as: None };
-        let pid = spawn(&reaper, Role::Reaper, streams(null.try_clone()?.into())?, confinement)?;
+        let pid =
+            spawn(&reaper, Role::Reaper, streams(null.try_clone()?.into())?, confinement, PollTimeout::NONE)?;
         confinement.add_reaper(pid)?;
     }
-    let pid = spawn(process, Role::App, streams(null.into())?, confinement)?;
+    let pid = spawn(process, Role::App, streams(null.into())?, confinement, PollTimeout::NONE)?;
     Ok(App { pid, stdin: None, stdout, stderr })
 }
 
-/// Starts a command beside the first process.
-pub(super) fn start_command(process: &Process, confinement: &Confinement) -> Result<App, StartError> {
+/// Starts a command beside the first process. In a control group that `is_frozen`, it begins at the thaw.
+pub(super) fn start_command(
+    process: &Process,
+    confinement: &Confinement,
+    is_frozen: bool,
+) -> Result<App, StartError> {
+    let timeout = if is_frozen { PollTimeout::ZERO } else { COMMAND_START_MS.into() };
     let (stdin_end, stdin) = pipe(confinement)?;
     let (stdout, stdout_end) = pipe(confinement)?;
     let (stderr, stderr_end) = pipe(confinement)?;
     let streams = Streams { stdin: stdin_end.into(), stdout: stdout_end, stderr: stderr_end };
-    Ok(App { pid: spawn(process, Role::Command, streams, confinement)?, stdin: Some(stdin), stdout, stderr })
+    Ok(App {
+        pid: spawn(process, Role::Command, streams, confinement, timeout)?,
+        stdin: Some(stdin),
+        stdout,
+        stderr,
+    })
 }
 
 /// Programs in images open `/dev/stdout` by its name, as any of their users, and root changes its owner.
@@ -103,6 +114,7 @@ fn spawn(
     role: Role,
     streams: Streams,
     confinement: &Confinement,
+    timeout: PollTimeout,
 ) -> Result<Pid, StartError> {
     let (report, report_end) = unistd::pipe2(OFlag::O_CLOEXEC)?;
     let mut command = command(process, role, streams, confinement.clone(), report_end.as_raw_fd());
@@ -119,7 +131,6 @@ fn spawn(
         }
     };
     drop((command, report_end));
-    let timeout = if role == Role::Command { COMMAND_START_MS.into() } else { PollTimeout::NONE };
     if poll(&mut [PollFd::new(report.as_fd(), PollFlags::POLLIN)], timeout) == Ok(0) {
         return Ok(child);
     }

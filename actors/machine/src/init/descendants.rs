@@ -65,6 +65,15 @@ impl ObservedProcess {
         self.parent == parent.pid
     }
 
+    pub(super) fn parent(&self) -> Pid {
+        Pid::from_raw(self.parent)
+    }
+
+    #[cfg(test)]
+    pub(super) fn with_parent(self, parent: i32) -> Self {
+        Self { parent, ..self }
+    }
+
     #[cfg(test)]
     pub(super) fn for_test(pid: i32, state: char) -> Self {
         Self { process: Process { pid, started: 1 }, state, parent: 0 }

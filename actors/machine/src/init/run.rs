@@ -19,7 +19,7 @@ use super::adopt::AdoptionSocket;
 use super::app::{self, App};
 use super::confinement::Confinement;
 use super::control::{Control, poll_timeout};
-use super::freeze::Frozen;
+use super::freeze::{Frozen, GroupFreezer};
 use super::wrappers::{self, HeldShells, Recipients};
 use super::{descendants, namespaces};
 use crate::life::TERM_WAIT;
@@ -49,7 +49,9 @@ pub(super) struct Supervisor {
     held_shells: Option<HeldShells>,
     /// The commands that run beside the first process, by the numbers that the node gave them.
     commands: BTreeMap<u64, Pid>,
-    /// The stopped processes, while the Machine is suspended or an injected fault stops it.
+    /// Suspends the Machine, if that has a control group.
+    freezer: Option<GroupFreezer>,
+    /// The processes that signals have stopped: for an injected fault, or to suspend a Machine without a freezer.
     frozen: Option<Frozen>,
     is_suspended: bool,
     is_stopped_by_fault: bool,
@@ -88,6 +90,7 @@ impl Supervisor {
         launch: Launch,
         interface: Option<OwnedFd>,
         confinement: Confinement,
+        freezer: Option<GroupFreezer>,
     ) -> Self {
         for pipe in [&app.stdout, &app.stderr] {
             // Reads must not block the loop. If this fails, they do not block either: each follows a poll.
@@ -103,6 +106,7 @@ impl Supervisor {
             stopping_apps: Vec::new(),
             held_shells: None,
             commands: BTreeMap::new(),
+            freezer,
             frozen: None,
             is_suspended: false,
             is_stopped_by_fault: false,
@@ -358,7 +362,7 @@ impl Supervisor {
     fn suspend(&mut self) {
         self.is_suspended = true;
         self.stop_or_continue();
-        self.is_suspended = self.frozen.is_some();
+        self.is_suspended = self.frozen.is_some() || self.is_group_frozen();
         self.send(&if self.is_suspended { FromInit::Suspended } else { FromInit::SuspendFailed });
     }
 
@@ -369,7 +373,22 @@ impl Supervisor {
     }
 
     /// Stops all processes if the Machine is suspended or an injected fault stops it, else continues them.
+    /// A fault uses signals, so that commands can still look into the Machine.
     fn stop_or_continue(&mut self) {
+        let is_suspended = self.is_suspended;
+        let is_by_group = self.freezer.as_mut().is_some_and(|freezer| {
+            if is_suspended {
+                // Signals take over if the freezer fails.
+                freezer.is_frozen() || freezer.freeze(SUSPEND_TIMEOUT).unwrap_or(false)
+            } else {
+                // Fails only for a group that was removed, which has no processes.
+                freezer.thaw().is_err()
+            }
+        });
+        if is_by_group {
+            // Frozen processes take no signals. A fault that begins or ends now takes effect at the thaw.
+            return;
+        }
         if self.is_suspended || self.is_stopped_by_fault {
             if self.frozen.is_none() {
                 self.frozen = Frozen::freeze_all(SUSPEND_TIMEOUT);
@@ -379,13 +398,18 @@ impl Supervisor {
         }
     }
 
+    fn is_group_frozen(&self) -> bool {
+        self.freezer.as_ref().is_some_and(GroupFreezer::is_frozen)
+    }
+
     /// Starts a command beside the first process.
     fn exec(&mut self, id: u64, mut process: Process) {
+        let is_frozen = self.is_group_frozen();
         let Some(control) = &mut self.control else { return };
         if self.launch.inside.as_ref().is_some_and(|inside| inside.image.is_some()) {
             process = Process { program: process.program, args: process.args, ..self.launch.process.clone() };
         }
-        match app::start_command(&process, &self.confinement) {
+        match app::start_command(&process, &self.confinement, is_frozen) {
             Ok(App { pid, stdin, stdout, stderr }) => {
                 self.commands.insert(id, pid);
                 control.queue_with_descriptors(

@@ -16,6 +16,7 @@ use nix::unistd;
 use super::adopt::AdoptionSocket;
 use super::confinement::Confinement;
 use super::control::Control;
+use super::freeze::GroupFreezer;
 use super::namespaces::SetUpError;
 use super::run::Supervisor;
 use super::{app, namespaces};
@@ -76,8 +77,12 @@ fn start() -> io::Result<ExitCode> {
     // that knows about the process must be able to take it over.
     let adopt = launch.as_deref().map_or(Ok(None), AdoptionSocket::bind);
     let refused = |text| FromInit::Refused { errno: None, text };
-    let mut confinement = match Confinement::open(launch.as_deref()) {
-        Ok(confinement) => confinement,
+    let group = launch.as_deref().and_then(|launch| launch.cgroup.as_deref());
+    let freezer = group.map_or(Ok(None), GroupFreezer::open);
+    let (mut confinement, freezer) = match freezer
+        .and_then(|freezer| Ok((Confinement::open(launch.as_deref())?, freezer)))
+    {
+        Ok(opened) => opened,
         Err(error) => {
             return finish(stream, &refused(format!("the Machine's control group can't be opened: {error}")));
         }
@@ -101,7 +106,8 @@ fn start() -> io::Result<ExitCode> {
                 control.queue(&FromInit::NotAdoptable(error.to_string()));
                 None
             });
-            let mut supervisor = Supervisor::new(signals, app, adopt, *launch, interface, confinement);
+            let mut supervisor =
+                Supervisor::new(signals, app, adopt, *launch, interface, confinement, freezer);
             supervisor.connect(control)?;
             supervisor.run().map(|()| ExitCode::SUCCESS)
         }

@@ -4,7 +4,7 @@
 //! `node`, because a group with processes can't pass controllers on, and each Machine gets a group beside it.
 //!
 //! systemd takes the controllers from that group whenever the node restarts. So the node of `NAME.service` prefers the
-//! group of `NAME-machines.service` for Machines. Its child `init` has their machine-inits, and Machines without limits.
+//! group of `NAME-machines.service` for Machines. Its child `init` has their machine-inits.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -109,11 +109,8 @@ impl Cgroups {
     }
 
     /// Creates the group of a Machine, or sets the limits of the one that it has.
-    pub(crate) fn apply(
-        &self,
-        machine: MachineId,
-        Limits { memory_mb, swap_mb, cpus, processes }: Limits,
-    ) -> io::Result<PathBuf> {
+    pub(crate) fn apply(&self, machine: MachineId, limits: Limits) -> io::Result<PathBuf> {
+        let Limits { memory_mb, swap_mb, cpus, processes } = limits;
         let in_own = group_below(&self.own, machine);
         // Processes stay where they were started, since their memory would not move with them.
         let group = match self.lasting()? {
@@ -129,8 +126,8 @@ impl Cgroups {
         if group.join("memory.swap.max").exists() {
             set("memory.swap.max", memory_mb.map(|_| u64::from(swap_mb) << 20))?;
         }
-        // The whole Machine ends, and not some process of it.
-        set("memory.oom.group", Some(1))?;
+        // A Machine with limits ends as a whole, and not some process of it.
+        set("memory.oom.group", Some((limits != Limits::default()).into()))?;
         set("cpu.max", cpus.map(|cpus| u64::from(cpus) * CPU_PERIOD))?;
         set("pids.max", processes.map(u64::from))?;
         Ok(group)

@@ -21,7 +21,6 @@ use super::driver::{Driver, Prepared};
 use super::image::{ImageSource, Variables};
 use crate::config::image::ImageUsers;
 use crate::config::influence::Secrets;
-use crate::config::limits::Limits;
 use crate::config::plan::{self, EnvironmentSources};
 use crate::config::{ApiSockets, ProxyUrls};
 use crate::life::Settings;
@@ -212,11 +211,10 @@ pub(super) fn prepare(
     Ok(Prepared { driver, adoptable, task, addresses })
 }
 
-/// Creates the Machine's control group if it has limits. A process that is adopted keeps its group.
+/// Creates the Machine's control group, for its limits and its freezer. A process that is adopted keeps its group.
 fn control_group(shared: &MachineHost, stored: &StoredMachine) -> Result<Option<PathBuf>, String> {
     let limits = shared.config.sizes.limits(&stored.config);
-    let cgroups = shared.config.cgroups.as_ref().filter(|_| limits != Limits::default());
-    let group = cgroups.map(|cgroups| cgroups.apply(stored.id, limits)).transpose();
+    let group = shared.config.cgroups.as_ref().map(|cgroups| cgroups.apply(stored.id, limits)).transpose();
     group.map_err(|error| format!("the Machine's limits can't be set: {error}"))
 }
 
