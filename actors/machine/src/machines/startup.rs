@@ -6,6 +6,7 @@ use std::time::Duration;
 use skein_clock as clock;
 use skein_cluster::LocalPublisher;
 use skein_model::MachineId;
+use skein_model::isolation::Isolation;
 use skein_model::machine::MachineState;
 use skein_model::record::MachineRecord;
 use skein_supervise::TaskGroup;
@@ -23,6 +24,7 @@ use crate::state::load;
 use crate::state::message::Message;
 use crate::state::row::Row;
 use crate::state::stored::{StoredMachine, TABLE};
+use crate::volumes::{directories, files};
 
 /// How long processes may take to end after SIGKILL.
 const KILL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -30,6 +32,19 @@ const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 const ADOPTION_TIMEOUT: Duration = Duration::from_secs(3);
 /// All clients wait this long if an adopted process has closed its port.
 const PORTS_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// A process keeps its isolation when that of its node changes. Only `portable` ones have ports.
+async fn close_directories(shared: &Arc<MachineHost>, rows: &[(String, Row)]) {
+    let has_ports = |row: &Row| row.first.adopt.as_ref().is_some_and(|adoptable| !adoptable.ports.is_empty());
+    let has_portable =
+        shared.config.isolation == Isolation::Portable || rows.iter().any(|(_, row)| has_ports(row));
+    let shared = Arc::clone(shared);
+    let closed =
+        files::blocking(move || directories::close_all(&shared.volumes, &shared.snapshots, has_portable));
+    if let Err(error) = closed.await {
+        tracing::error!(%error, "other users of this host may be able to read volumes or snapshots");
+    }
+}
 
 impl Machines {
     /// The longest stop sequence: requests in flight and then the process each get the Machine's `kill_timeout`.
@@ -62,6 +77,7 @@ impl Machines {
         if let Err(error) = volumes::record_directories(&machines.shared, &rows).await {
             tracing::warn!(%error, "the directories of volumes were not recorded; the next start does that");
         }
+        close_directories(&machines.shared, &rows).await;
         let mut running = Vec::new();
         for (key, row) in rows {
             let outcome = match StoredMachine::from_row(row) {

@@ -331,6 +331,11 @@ fn build_process(
         }
         None => {
             directories::check_reachable(&mounts, run_as)?;
+            for (directory, _) in &mounts {
+                directories::close(directory).map_err(|error| {
+                    format!("{} can't be closed to other users: {error}", directory.display())
+                })?;
+            }
             env.extend(directories::variables(&mounts));
             None
         }

@@ -1,7 +1,7 @@
 //! Prepares the directories of volumes for the processes of a Machine.
 
 use std::ops::Range;
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{MetadataExt, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
@@ -10,6 +10,31 @@ use skein_model::machine::MachineConfig;
 
 use super::records;
 use crate::protocol::RunAs;
+
+/// Closes the directories of all volumes and of all snapshots to the server's other users. Earlier versions left them
+/// open. Machines in namespaces get their volumes as mounts. `portable` ones need the path, so with `has_portable`
+/// the directory of all volumes can be passed, and each volume is closed instead.
+pub(crate) fn close_all(volumes: &Path, snapshots: &Path, has_portable: bool) -> io::Result<()> {
+    for (directory, mode) in [(snapshots, 0o700), (volumes, if has_portable { 0o711 } else { 0o700 })] {
+        let with_path =
+            |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", directory.display()));
+        fs::create_dir_all(directory).map_err(with_path)?;
+        fs::set_permissions(directory, fs::Permissions::from_mode(mode)).map_err(with_path)?;
+    }
+    if has_portable {
+        fs::read_dir(volumes)?.try_for_each(|entry| close(&entry?.path()))?;
+    }
+    Ok(())
+}
+
+/// Leaves a directory to its owner.
+pub(crate) fn close(directory: &Path) -> io::Result<()> {
+    let mode = fs::metadata(directory)?.mode();
+    if mode & 0o077 == 0 {
+        return Ok(());
+    }
+    fs::set_permissions(directory, fs::Permissions::from_mode(mode & !0o077))
+}
 
 /// The directories of a Machine's volumes, each with the path at which the Machine sees it. `volumes` is the directory
 /// of all volumes. The directories were created when the Machine got the volumes.
@@ -98,8 +123,6 @@ pub(crate) fn variables(mounts: &[(PathBuf, PathBuf)]) -> impl Iterator<Item = (
 
 #[cfg(test)]
 mod tests {
-    use std::os::unix::fs::PermissionsExt;
-
     use super::*;
 
     #[test]
@@ -135,6 +158,20 @@ mod tests {
         for path in ["", "sub", "sub/file"] {
             let owner = fs::metadata(dir.path().join(path)).unwrap();
             assert_eq!((owner.uid(), owner.gid()), (1234, 1235), "{path}");
+        }
+    }
+
+    #[test]
+    fn directories_that_an_earlier_version_left_open_are_closed() {
+        for (has_portable, expected) in [(false, [0o700, 0o700, 0o755]), (true, [0o700, 0o711, 0o700])] {
+            let dir = tempfile::tempdir().unwrap();
+            let paths = ["snapshots", "volumes", "volumes/vol_1"].map(|name| dir.path().join(name));
+            for path in &paths {
+                fs::create_dir(path).unwrap();
+                fs::set_permissions(path, fs::Permissions::from_mode(0o755)).unwrap();
+            }
+            close_all(&paths[1], &paths[0], has_portable).unwrap();
+            assert_eq!(paths.map(|path| fs::metadata(path).unwrap().mode() & 0o777), expected);
         }
     }
 }

@@ -1,5 +1,6 @@
 //! Copies and removes the directories of volumes and snapshots, on threads that may block.
 
+use std::os::unix::fs::DirBuilderExt as _;
 use std::path::Path;
 use std::time::{Duration, Instant};
 use std::{fs, io};
@@ -28,14 +29,21 @@ pub(crate) async fn cancellable<T: Send + 'static>(
 
 /// Makes way for a copy: creates the directory above, and removes what an earlier attempt has left.
 pub(crate) async fn prepare(to: &Path) -> io::Result<()> {
-    tokio::fs::create_dir_all(to.parent().unwrap_or(to)).await?;
+    let directory = to.to_owned();
+    blocking(move || create_parent(&directory)).await?;
     remove(to).await
+}
+
+/// Creates the directory of all volumes or of all snapshots, which only the node may enter, if it is missing.
+fn create_parent(directory: &Path) -> io::Result<()> {
+    fs::DirBuilder::new().recursive(true).mode(0o700).create(directory.parent().unwrap_or(directory))
 }
 
 /// Creates an empty directory, which is on the disk when this returns. One that exists is left as it is.
 pub(crate) async fn create(directory: &Path) -> io::Result<()> {
     let directory = directory.to_owned();
     blocking(move || {
+        create_parent(&directory)?;
         fs::create_dir_all(&directory)?;
         // The directory of all volumes may be new as well.
         directory.ancestors().take(3).try_for_each(folder_tree::sync_names)
