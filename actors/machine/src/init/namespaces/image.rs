@@ -178,6 +178,10 @@ fn mount_own_directories(launch: &Launch, image: &ImageMount, cgroup: Option<Own
 
     let host_sys = Path::new(HOST).join("sys");
     own_directories::make_sys(&host_sys)?;
+    // The kernel lets a trusted Machine mount another `/sys` only if nothing covers a part of this one.
+    if !is_trusted {
+        own_directories::cover_hardware()?;
+    }
     let Some(group) = cgroup else { return own_directories::bind_cgroups(&host_sys) };
     // Language runtimes read their limits there.
     let at = Path::new("/sys/fs/cgroup");

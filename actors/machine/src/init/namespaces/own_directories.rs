@@ -117,6 +117,17 @@ pub(super) fn make_sys(host: &Path) -> io::Result<()> {
     Ok(())
 }
 
+/// Covers the parts of `/sys` that describe the server's firmware or meter its power, as Docker does.
+pub(super) fn cover_hardware() -> io::Result<()> {
+    let flags = MsFlags::MS_RDONLY | MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
+    for path in ["/sys/firmware", "/sys/devices/virtual/powercap"].map(Path::new) {
+        if path.is_dir() {
+            mount(Some("tmpfs"), path, Some("tmpfs"), flags, Some("mode=0755"))?;
+        }
+    }
+    Ok(())
+}
+
 /// Shows the limits of this host's control groups, which language runtimes read to choose the size of their heaps.
 pub(super) fn bind_cgroups(host: &Path) -> io::Result<()> {
     let groups = host.join("fs/cgroup");
