@@ -94,6 +94,9 @@ pub struct UserMap {
     /// The same ids for the node.
     pub first_outside: RunAs,
     pub count: u32,
+    /// The one of these ids that creates the namespace. The kernel counts inotify instances, message queues and the like
+    /// of all its processes for that user of the server.
+    pub owner: u32,
     /// The user of the first process, and its supplementary groups.
     pub user: RunAs,
     pub groups: Vec<u32>,

@@ -12,6 +12,8 @@ use std::time::Duration;
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::unix::pipe;
+use tokio::runtime::Handle;
+use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::config::influence::has_more_rights;
@@ -24,6 +26,11 @@ use crate::restart::Exit;
 pub const MAX_OUTPUT: usize = 512 << 10;
 /// The longest time that an [`Exec`] may take. A [`CommandSession`] has no limit.
 pub const MAX_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The commands and sessions that run in a Machine at once. Each takes descriptors and buffers of the node.
+const MAX_COMMANDS: usize = 256;
+/// The operator can still look into a Machine whose organization has taken them all.
+const OPERATORS_COMMANDS: usize = 16;
 
 /// A command to run in a Machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -69,6 +76,20 @@ struct Caller {
 type Pipes = [OwnedFd; 3];
 
 impl RunningCommands {
+    fn add(&self, id: u64, caller: Caller, author: Author) -> Result<(), MachineError> {
+        let limit = match author {
+            Author::Operator => MAX_COMMANDS + OPERATORS_COMMANDS,
+            Author::Organization => MAX_COMMANDS,
+        };
+        let mut commands = self.lock();
+        if commands.len() >= limit {
+            let text = format!("{limit} commands and sessions run in the Machine already; end some of them");
+            return Err(MachineError::Precondition(text));
+        }
+        commands.insert(id, caller);
+        Ok(())
+    }
+
     /// machine-init has started the command and sent its pipes, or could not start it.
     pub(crate) fn on_started(&self, id: u64, outcome: Result<Vec<OwnedFd>, String>) {
         let lost = |_| "its pipes were lost: this node has too many open files".to_owned();
@@ -159,8 +180,13 @@ impl Drop for KillOnDrop {
             && let Some(caller) = self.runner.commands.lock().get_mut(&self.id)
         {
             caller.kept_input = self.input.take();
-            // If the queue is full, the command runs until it or the Machine ends.
-            let _ = self.runner.orders.try_send(ToInit::EndExec(self.id));
+            // Otherwise the Machine has ended, or the node does.
+            if let Err(TrySendError::Full(order)) = self.runner.orders.try_send(ToInit::EndExec(self.id))
+                && let Ok(runtime) = Handle::try_current()
+            {
+                let orders = self.runner.orders.clone();
+                runtime.spawn(async move { orders.send(order).await });
+            }
         }
     }
 }
@@ -228,7 +254,7 @@ impl CommandRunner {
         let id = LAST.fetch_add(1, Ordering::Relaxed);
         let (started, pipes) = oneshot::channel();
         let (ended, end) = oneshot::channel();
-        self.commands.lock().insert(id, Caller { started: Some(started), ended, kept_input: None });
+        self.commands.add(id, Caller { started: Some(started), ended, kept_input: None }, author)?;
         let guard = KillOnDrop { runner: self.clone(), id, input: None, kills: true };
         place.send(ToInit::Exec(id, Box::new(process)));
         let pipes = pipes.await.map_err(|_| machine_ended())?.map_err(MachineError::Command)?;
@@ -317,5 +343,54 @@ impl Output {
                 Ok(0) | Err(_) => return,
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn caller() -> Caller {
+        Caller { started: None, ended: oneshot::channel().0, kept_input: None }
+    }
+
+    #[test]
+    fn commands_of_a_machine_are_limited_and_the_operator_has_further_ones() {
+        let commands = RunningCommands::default();
+        let admitted = |author| {
+            (0..1_000)
+                .take_while(|_| {
+                    let id = commands.lock().len() as u64;
+                    commands.add(id, caller(), author).is_ok()
+                })
+                .count()
+        };
+        assert_eq!(admitted(Author::Organization), MAX_COMMANDS);
+        assert_eq!(admitted(Author::Operator), OPERATORS_COMMANDS);
+    }
+
+    #[tokio::test]
+    async fn every_abandoned_command_is_ended_although_the_queue_of_orders_is_full() {
+        let (orders, mut received) = mpsc::channel(1);
+        let first_process = Process {
+            program: Program::Own,
+            args: Vec::new(),
+            env: Vec::new(),
+            dir: "/".into(),
+            run_as: None,
+        };
+        let runner =
+            CommandRunner { orders, commands: Arc::default(), first_process, admits_organization: true };
+        for id in 0..10 {
+            runner.commands.add(id, caller(), Author::Operator).unwrap();
+            drop(KillOnDrop { runner: runner.clone(), id, input: None, kills: true });
+        }
+        drop(runner);
+        let mut ended = Vec::new();
+        while let Some(ToInit::EndExec(id)) = received.recv().await {
+            ended.push(id);
+        }
+        ended.sort_unstable();
+        assert_eq!(ended, Vec::from_iter(0..10));
     }
 }

@@ -90,7 +90,7 @@ impl ImageSource {
     ) -> Result<(Launch, MountedImage), String> {
         let prepared = self.prepare().await.map_err(|error| error.to_string())?;
         let complete = move || {
-            self.set_process(&mut launch, &prepared, &variables)?;
+            self.set_process(machine, &mut launch, &prepared, &variables)?;
             let mounted = self.set_mounts(machine, &mut launch, prepared, &variables)?;
             Ok((launch, mounted))
         };
@@ -99,6 +99,7 @@ impl ImageSource {
 
     fn set_process(
         &self,
+        machine: MachineId,
         launch: &mut Launch,
         prepared: &PreparedImage,
         variables: &Variables,
@@ -127,7 +128,7 @@ impl ImageSource {
         launch.process.env = env.into_iter().collect();
 
         let user = RunAs { uid: prepared.user.uid, gid: prepared.user.gid };
-        let first_outside = prepared.ownership.on_server(0, 0).into();
+        let first_outside: RunAs = prepared.ownership.on_server(0, 0).into();
         launch.process.run_as = None;
         launch.users = Some(match prepared.ownership {
             Ownership::Range(_) => {
@@ -137,6 +138,8 @@ impl ImageSource {
                     first,
                     first_outside,
                     count: IDS_PER_RANGE,
+                    // Each Machine gets the limits of a whole user. Two that meet on an id merely share them.
+                    owner: first_outside.uid + (machine.bits() % u64::from(IDS_PER_RANGE)) as u32,
                     user,
                     groups,
                     is_trusted: self.is_trusted,
@@ -144,7 +147,15 @@ impl ImageSource {
             }
             Ownership::Single(_) => {
                 // The image may have the user of the node, which can change the Machine's control group.
-                UserMap { first: user, first_outside, count: 1, user, groups: Vec::new(), is_trusted: false }
+                UserMap {
+                    first: user,
+                    first_outside,
+                    count: 1,
+                    owner: first_outside.uid,
+                    user,
+                    groups: Vec::new(),
+                    is_trusted: false,
+                }
             }
         });
         Ok(())

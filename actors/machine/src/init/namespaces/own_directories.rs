@@ -18,6 +18,8 @@ use super::mounts::{HOST, NONE, bind, bind_entry, create_dir, read_only, remount
 const PATHS: [&str; 4] = ["/dev", "/run", "/sys", "/tmp"];
 /// Entries of `/dev` that are created for each Machine, instead of binding this host's.
 const IN_DEV: [&str; 4] = ["mqueue", "ptmx", "pts", "shm"];
+/// All Machines together have `kernel.pty.max` less `kernel.pty.reserve` terminals, by default 3,072.
+const MAX_TERMINALS: u32 = 256;
 /// Read and write permission for every user.
 const OPEN_TO_ALL: u32 = 0o006;
 
@@ -71,7 +73,8 @@ pub(super) fn mount_in_dev() -> io::Result<()> {
     IN_DEV.iter().filter(|own| **own != "ptmx").try_for_each(|own| create_dir(&dev.join(own)))?;
     mount_tmpfs("/dev/shm")?;
     let flags = MsFlags::MS_NOSUID | MsFlags::MS_NOEXEC;
-    mount(Some("devpts"), "/dev/pts", Some("devpts"), flags, Some("ptmxmode=0666,mode=0620"))?;
+    let options = format!("ptmxmode=0666,mode=0620,max={MAX_TERMINALS}");
+    mount(Some("devpts"), "/dev/pts", Some("devpts"), flags, Some(options.as_str()))?;
     symlink("pts/ptmx", "/dev/ptmx")?;
     match mount(Some("mqueue"), "/dev/mqueue", Some("mqueue"), flags | MsFlags::MS_NODEV, NONE) {
         // This kernel has no message queues.

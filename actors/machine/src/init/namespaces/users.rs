@@ -5,8 +5,10 @@ use std::io::{self, Read as _, Write as _};
 use std::os::unix::net::UnixStream;
 
 use nix::sched::{CloneFlags, setns, unshare};
+use nix::sys::prctl;
 use nix::sys::wait::waitpid;
-use nix::unistd::{self, ForkResult};
+use nix::unistd::{self, ForkResult, Uid};
+use rustix::thread::{capabilities, set_capabilities};
 
 use crate::protocol::UserMap;
 
@@ -23,7 +25,8 @@ pub(in crate::init) fn create(map: &UserMap) -> io::Result<File> {
     #[allow(unsafe_code, reason = "machine-init has one thread, so the child may do anything")]
     let ForkResult::Parent { child } = (unsafe { unistd::fork() })? else {
         drop(own_end);
-        let report = make_namespaces().unwrap_or_else(|error| -error.raw_os_error().unwrap_or(libc::EIO));
+        let report = make_namespaces(map.owner.into())
+            .unwrap_or_else(|error| -error.raw_os_error().unwrap_or(libc::EIO));
         let has_failed =
             child_end.write_all(&report.to_ne_bytes()).and_then(|()| child_end.read(&mut [0])).is_err();
         #[allow(unsafe_code, reason = "ends the child without running the exit handlers of this process")]
@@ -43,8 +46,14 @@ pub(in crate::init) fn create(map: &UserMap) -> io::Result<File> {
 }
 
 /// Returns the id of this process in `/proc`, which is still that of the server.
-fn make_namespaces() -> io::Result<i32> {
+fn make_namespaces(owner: Uid) -> io::Result<i32> {
+    let sets = capabilities(None)?;
+    unistd::seteuid(owner)?;
+    // Some systems let only a process with capabilities make a user namespace.
+    set_capabilities(None, sets)?;
     unshare(CloneFlags::CLONE_NEWUSER | OWNED)?;
+    // The change of the user has given this process's files in `/proc` to a root that the parent may not be.
+    prctl::set_dumpable(true)?;
     fs::read_link("/proc/self")?.to_string_lossy().parse().map_err(io::Error::other)
 }
 
