@@ -25,6 +25,7 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// For a disk that a program could fill within the usual interval.
 const SHORT_INTERVAL: Duration = Duration::from_millis(100);
 const QUICKLY_WRITTEN_BYTES: u64 = 2 << 30;
+const QUICKLY_CREATED_FILES: u64 = 100_000;
 /// A disk of any size that is less full than this has its reserve.
 const SAFE_PERCENT: u8 = 95;
 const VOLUME_INTERVAL: Duration = Duration::from_secs(15);
@@ -113,7 +114,7 @@ impl DiskWatch {
     ) -> io::Result<Duration> {
         let disk = layers.check().await?;
         room.send_if_modified(|room| std::mem::replace(room, FreeSpace::on(disk)) != *room);
-        let report = DiskReport::new(disk.size, disk.free);
+        let report = DiskReport::new(disk.size, disk.free).with_inodes(disk.inodes, disk.free_inodes);
         // On some file systems the size changes all the time.
         if reported.is_none_or(|last| last.used_percent != report.used_percent) {
             if self.cluster_store.state().level() >= DISKS_LEVEL {
@@ -125,7 +126,8 @@ impl DiskWatch {
                 tracing::warn!(%error, "no disk space could be reserved for a start on a full disk");
             }
         }
-        Ok(if disk.has_room(QUICKLY_WRITTEN_BYTES) { INTERVAL } else { SHORT_INTERVAL })
+        let is_roomy = disk.has_bytes(QUICKLY_WRITTEN_BYTES) && disk.has_inodes(QUICKLY_CREATED_FILES);
+        Ok(if is_roomy { INTERVAL } else { SHORT_INTERVAL })
     }
 
     async fn watch_volumes(&self) {

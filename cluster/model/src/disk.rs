@@ -14,7 +14,7 @@ const WARNING_PERCENT: u8 = 85;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DiskReport {
     pub size_mb: u64,
-    /// Rounded up, as by `df`.
+    /// Of the bytes, or of the inodes if more of these are used. Rounded up, as by `df`.
     pub used_percent: u8,
 }
 
@@ -31,6 +31,10 @@ impl DiskReport {
     pub fn new(size: u64, free: u64) -> Self {
         let used_percent = size.saturating_sub(free).saturating_mul(100).div_ceil(size.max(1));
         Self { size_mb: size >> 20, used_percent: used_percent as u8 }
+    }
+
+    pub fn with_inodes(self, inodes: u64, free: u64) -> Self {
+        Self { used_percent: self.used_percent.max(Self::new(inodes, free).used_percent), ..self }
     }
 
     pub fn is_nearly_full(self) -> bool {

@@ -17,22 +17,29 @@ use crate::walk::{Step, at, walk};
 /// # Errors
 /// When the directory is missing, or a part of it can't be read.
 pub fn size(directory: &Path) -> io::Result<u64> {
-    let mut size = 0;
-    add_size(directory, &mut size)?;
-    Ok(size)
+    let mut usage = Usage::default();
+    add_usage(directory, &mut usage)?;
+    Ok(usage.bytes)
 }
 
-/// Adds the [`size`] of a directory to `sum`. After an error, that has what was counted until then.
-pub fn add_size(directory: &Path, sum: &mut u64) -> io::Result<()> {
+/// What a directory takes of its disk.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Usage {
+    pub bytes: u64,
+    pub inodes: u64,
+}
+
+/// Adds what a directory takes to `sum`, as [`size`] counts it. After an error, that has what was counted until then.
+pub fn add_usage(directory: &Path, sum: &mut Usage) -> io::Result<()> {
     let mut links = LinkCounts::default();
     walk(&resolve(directory)?, |step| {
-        match step {
-            Step::Enter(entry) => *sum += entry.metadata.blocks() * 512,
-            Step::File(entry) if links.is_first_name(&entry.metadata) => {
-                *sum += entry.metadata.blocks() * 512
-            }
-            Step::File(_) | Step::Leave(_) => {}
-        }
+        let entry = match step {
+            Step::Enter(entry) => entry,
+            Step::File(entry) if links.is_first_name(&entry.metadata) => entry,
+            Step::File(_) | Step::Leave(_) => return Ok(()),
+        };
+        sum.bytes += entry.metadata.blocks() * 512;
+        sum.inodes += 1;
         Ok(())
     })
 }

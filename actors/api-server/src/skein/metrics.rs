@@ -72,11 +72,17 @@ async fn collect(node: &NodeHandle) -> Families {
 
 fn add_disk(families: &mut Families, node: &NodeHandle) {
     let disk = Disk::at(&node.config.data_dir);
-    let bytes = |of: fn(Disk) -> u64| [(vec![], disk.as_ref().map_or(f64::NAN, |disk| of(*disk) as f64))];
-    families.gauges("skein_disk_size_bytes", "Size of the disk of data_dir.", bytes(|disk| disk.size));
-    families.gauges("skein_disk_free_bytes", "Free space on that disk.", bytes(|disk| disk.free));
+    let of_disk = |of: fn(Disk) -> u64| [(vec![], disk.as_ref().map_or(f64::NAN, |disk| of(*disk) as f64))];
+    families.gauges("skein_disk_size_bytes", "Size of the disk of data_dir.", of_disk(|disk| disk.size));
+    families.gauges("skein_disk_free_bytes", "Free space on that disk.", of_disk(|disk| disk.free));
     let help = "Free space that only the node's own files and volumes may take.";
-    families.gauges("skein_disk_reserve_bytes", help, bytes(Disk::reserve));
+    families.gauges("skein_disk_reserve_bytes", help, of_disk(Disk::reserve));
+    families.gauges(
+        "skein_disk_inodes",
+        "Inodes of that disk; 0 if it has no fixed number.",
+        of_disk(|disk| disk.inodes),
+    );
+    families.gauges("skein_disk_free_inodes", "Free inodes of that disk.", of_disk(|disk| disk.free_inodes));
     let facts = node.cluster_store.state();
     let mut sizes = Vec::new();
     let mut shares = Vec::new();

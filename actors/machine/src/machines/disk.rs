@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 
-use folder_tree::Disk;
+use folder_tree::{Disk, Usage};
 use skein_clock as clock;
 use skein_model::machine::MachineState;
 use skein_model::{MachineId, VolumeId};
@@ -41,7 +41,7 @@ pub struct LayerWatch {
     judge: LayerJudge,
     began_s: u32,
     limits_since_s: Option<u32>,
-    /// With the free space at that time.
+    /// With the free bytes and inodes at that time.
     last: Option<Measurement>,
     last_ended: Option<(MachineId, Instant)>,
 }
@@ -65,7 +65,8 @@ impl LayerWatch {
         let at = clock::now();
         let is_due = |last: Measurement| {
             let rest = last.took * if disk.has_room(0) { 20 } else { 2 };
-            let has_changed = last.bytes.abs_diff(disk.free) > tolerance(disk) / 2;
+            let has_changed = last.bytes.abs_diff(disk.free) > tolerance(disk).bytes / 2
+                || last.inodes.abs_diff(disk.free_inodes) > tolerance(disk).inodes / 2;
             at > last.at + rest && (has_changed || at > last.at + LAYER_INTERVAL)
         };
         let has_waited = self.last_ended.take_if(|(_, ended)| at > *ended + REMOVAL_TIME).is_some();
@@ -80,11 +81,10 @@ impl LayerWatch {
         // In this order, so that nothing which was written into the reserve counts as written before.
         let measuring = move || Ok((measure_layers(&shared, since_ms)?, Disk::at(&shared.config.data_dir)?));
         let (layers, disk) = blocking(measuring).await?;
-        self.last = Some(Measurement { bytes: disk.free, at, took: clock::now() - at });
+        self.last =
+            Some(Measurement { bytes: disk.free, inodes: disk.free_inodes, at, took: clock::now() - at });
         for (machine, excess) in self.judge.judge(disk, &layers) {
-            if self.last_ended.is_none_or(|(last, _)| last == machine)
-                || matches!(excess, Excess::OverLimit(_))
-            {
+            if self.last_ended.is_none_or(|(last, _)| last == machine) || excess.is_over_limit() {
                 self.end(machine, excess);
                 self.last_ended.get_or_insert((machine, at));
             }
@@ -127,8 +127,9 @@ fn measure_layers(shared: &MachineHost, limits_since_ms: u64) -> io::Result<Vec<
         let has_limit = view.stored.version.0.timestamp_ms() >= limits_since_ms
             && view.stored.state != MachineState::Replacing;
         let limit_gb = has_limit.then(|| shared.config.sizes.rootfs_gb(&view.stored.config));
-        let bytes = measure(&directory).bytes + unnamed.get(&mount_source(directory.parent()?)).unwrap_or(&0);
-        Some(Layer { machine, directory, bytes, limit_gb })
+        let Measurement { bytes, inodes, .. } = measure(&directory);
+        let bytes = bytes + unnamed.get(&mount_source(directory.parent()?)).unwrap_or(&0);
+        Some(Layer { machine, directory, usage: Usage { bytes, inodes }, limit_gb })
     };
     Ok(images.writable_layers()?.into_iter().filter_map(layer).collect())
 }

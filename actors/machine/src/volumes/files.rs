@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 use std::{fs, io};
 
-use folder_tree::unfinished_name;
+use folder_tree::{Usage, unfinished_name};
 use skein_clock as clock;
 use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
@@ -57,10 +57,11 @@ pub(crate) async fn size(directory: &Path) -> io::Result<u64> {
     blocking(move || folder_tree::size(&directory)).await
 }
 
-/// A number of bytes, and what it has cost to learn it.
+/// A number of bytes and of inodes, and what it has cost to learn them.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Measurement {
     pub(crate) bytes: u64,
+    pub(crate) inodes: u64,
     pub(crate) at: Instant,
     pub(crate) took: Duration,
 }
@@ -68,11 +69,11 @@ pub(crate) struct Measurement {
 /// Measures a directory that may change meanwhile. Blocks.
 pub(crate) fn measure(directory: &Path) -> Measurement {
     let at = clock::now();
-    let mut bytes = 0;
-    if let Err(error) = folder_tree::add_size(directory, &mut bytes) {
+    let mut usage = Usage::default();
+    if let Err(error) = folder_tree::add_usage(directory, &mut usage) {
         tracing::debug!(%error, "only a part of a directory was measured");
     }
-    Measurement { bytes, at, took: clock::now() - at }
+    Measurement { bytes: usage.bytes, inodes: usage.inodes, at, took: clock::now() - at }
 }
 
 /// Removes a directory, and an unfinished copy for it. The directory loses its name first, so that a failure leaves
