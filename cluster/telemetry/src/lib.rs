@@ -29,6 +29,7 @@ mod exporter;
 mod failure_log;
 mod forward;
 pub mod journal;
+mod line_limit;
 mod log_queue;
 mod losses;
 mod machine_logs;
@@ -43,6 +44,7 @@ pub use collector::collector_url;
 use environment::Environment;
 pub use environment::sampling_of_environment;
 pub use exporter::Exporter;
+use line_limit::LineLimit;
 use log_queue::LogQueue;
 use machine_logs::MachineLogs;
 pub use receiver::{MACHINE_HEADER, Receiver, Sender, Senders};
@@ -50,6 +52,9 @@ pub use records::{Span, SpanKind};
 
 /// How long the shutdown of a node waits for the last spans, and again for the last log lines.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The target of the lines about requests.
+const ACCESS_TARGET: &str = "skein::access";
 
 /// The paths by which filters of earlier versions name modules, and the present paths of these modules.
 const RELEASED_PATHS: [(&str, &str); 6] = [
@@ -102,9 +107,18 @@ pub struct Telemetry {
 /// # Errors
 /// When the filter or the collector's address is not valid, or a subscriber is installed already.
 pub fn init(config: &TelemetryConfig) -> anyhow::Result<Telemetry> {
-    let on_loss = |lines| tracing::warn!(lines, "log lines were dropped, because standard error took none");
-    let log = LogQueue::start(std::io::stderr(), on_loss).context("start the thread for the log")?;
-    let logs = logs(config, Arc::clone(&log))?;
+    let limit = line_limit(config);
+    let of_thread = limit.clone();
+    let on_written = move |dropped| {
+        if dropped > 0 {
+            tracing::warn!(lines = dropped, "log lines were dropped, because standard error took none");
+        }
+        if let Some(lines) = of_thread.take_left_out() {
+            tracing::warn!(lines, "log lines were left out, because the same ones came too often");
+        }
+    };
+    let log = LogQueue::start(std::io::stderr(), on_written).context("start the thread for the log")?;
+    let logs = logs(config, Arc::clone(&log), limit)?;
     let mut environment = environment(&config.otlp)?;
     if !config.otlp_logs {
         environment.logs.collectors.clear();
@@ -152,15 +166,27 @@ fn log_filter(filter: &str) -> anyhow::Result<EnvFilter> {
     Ok(parsed.add_directive("hickory_server=off".parse()?))
 }
 
+fn line_limit(config: &TelemetryConfig) -> LineLimit {
+    let names_access = |targets: Targets| targets.would_enable(ACCESS_TARGET, &tracing::Level::DEBUG);
+    let has_access_log = config.access_log || config.log.parse().is_ok_and(names_access);
+    LineLimit::new(
+        [machine_logs::TARGET].into_iter().chain(has_access_log.then_some(ACCESS_TARGET)).collect(),
+    )
+}
+
 /// The layer that writes log lines. It disables spans that no log line would show, because the libraries below create
 /// one for each packet.
-fn logs<S>(config: &TelemetryConfig, queue: Arc<LogQueue>) -> anyhow::Result<impl Layer<S> + use<S>>
+fn logs<S>(
+    config: &TelemetryConfig,
+    queue: Arc<LogQueue>,
+    limit: LineLimit,
+) -> anyhow::Result<impl Layer<S> + use<S>>
 where
     S: tracing::Subscriber + for<'a> LookupSpan<'a>,
 {
     let mut filter = log_filter(&config.log)?;
     if config.access_log {
-        filter = filter.add_directive("skein::access=debug".parse()?);
+        filter = filter.add_directive(format!("{ACCESS_TARGET}=debug").parse()?);
     }
     // Exported spans are left out of the log: they would repeat the access log.
     let no_spans = Targets::new()
@@ -178,7 +204,7 @@ where
         LogFormat::Json => lines.json().flatten_event(true).boxed(),
     };
     // A single combined filter: with two nested filters, a span would be created if either of them enabled it.
-    Ok(lines.with_filter(filter.and(no_spans)))
+    Ok(lines.with_filter(filter.and(no_spans).and(limit)))
 }
 
 /// The layer that exports spans with the target [`SPAN_TARGET`], and no others.

@@ -23,11 +23,11 @@ struct Backlog {
 }
 
 impl LogQueue {
-    /// Starts the thread, which runs until the process ends. It calls `on_loss` with the number of dropped lines when
-    /// the output takes lines again.
+    /// Starts the thread, which runs until the process ends. It calls `on_written` whenever the output has taken
+    /// lines, with the number of those that were dropped meanwhile.
     pub(crate) fn start(
         mut output: impl Write + Send + 'static,
-        on_loss: impl Fn(u64) + Send + 'static,
+        on_written: impl Fn(u64) + Send + 'static,
     ) -> io::Result<Arc<Self>> {
         let queue = Arc::new(Self::default());
         let of_thread = Arc::clone(&queue);
@@ -36,9 +36,7 @@ impl LogQueue {
                 let Backlog { bytes, dropped_lines, .. } = of_thread.take();
                 // The only place for this error, such as a full disk, would be the same output.
                 let _lost = output.write_all(&bytes);
-                if dropped_lines > 0 {
-                    on_loss(dropped_lines);
-                }
+                on_written(dropped_lines);
             }
         })?;
         Ok(queue)

@@ -40,8 +40,9 @@ fn spans_that_are_neither_logged_nor_exported_are_disabled() {
     let config = config("info");
     let collector = TestCollector::start([]);
     let (exporter, tracer) = start(&environment(&[&collector.url], &[]));
-    let subscriber =
-        tracing_subscriber::registry().with(logs(&config, Arc::default()).unwrap()).with(spans(&tracer));
+    let subscriber = tracing_subscriber::registry()
+        .with(logs(&config, Arc::default(), line_limit(&config)).unwrap())
+        .with(spans(&tracer));
     tracing::subscriber::with_default(subscriber, || {
         assert!(tracing::trace_span!(target: "quinn_proto::connection", "recv").is_disabled());
         assert!(tracing::debug_span!(target: "skein::node", "fold").is_disabled());

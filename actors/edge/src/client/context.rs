@@ -156,6 +156,9 @@ impl Drop for RequestContext {
             (Some(_) | None, _) => self.trace.fail("cut_off"),
         }
         let headers = self.client_headers.as_deref();
+        let path = self.uri.path();
+        // Only the access log has the whole path, whose length any client chooses.
+        let path = if headers.is_some() { path } else { &path[..path.floor_char_boundary(MAX_PATH)] };
         // Errors of the proxy and incomplete responses are logged at INFO, all other requests at DEBUG.
         macro_rules! line {
             ($level:ident) => {
@@ -163,9 +166,9 @@ impl Drop for RequestContext {
                     target: TARGET,
                     request = &*self.id.to_string(),
                     app = self.app.as_ref().map(|(name, _)| name.as_str()),
-                    method = self.method.as_str(),
+                    method = &self.method.as_str()[..self.method.as_str().len().min(MAX_TEXT)],
                     host = headers.and_then(|headers| headers.host.as_deref()),
-                    path = self.uri.path(),
+                    path,
                     status = self.status,
                     code = self.code,
                     machine = target.map(|(machine, _)| tracing::field::display(machine)),
