@@ -7,17 +7,18 @@ use axum::response::{IntoResponse as _, Response};
 use bytes::Bytes;
 use http::request::Parts;
 use http::{HeaderName, HeaderValue, Method, StatusCode, header};
-use http_body_util::{BodyExt as _, Full, LengthLimitError, Limited};
+use http_body_util::{BodyExt as _, Full};
 use opentelemetry_proto::tonic::collector::trace::v1::{
     ExportTracePartialSuccess, ExportTraceServiceResponse,
 };
 use prost::Message as _;
 use tonic::{Code, Status};
 
-use crate::fields;
+use crate::fields::{self, Unfit};
 use crate::message::{Message, Signal};
 
 const PROTOBUF: &str = "application/x-protobuf";
+const INVALID_FIELD: &str = "a field of Protobuf is invalid, cut off or nested too deeply";
 /// The flag for compression and the length, before a message of gRPC.
 const GRPC_PREFIX: usize = 5;
 
@@ -117,17 +118,45 @@ impl Call {
 
     /// Reads the message. `cost` grows by the bytes that were received and decompressed, also after an error.
     pub async fn read(&self, body: Body, limits: Limits, cost: &mut usize) -> Result<Message, Refusal> {
-        let signal = self.signal()?;
+        let bytes = self.read_bytes(body, limits, cost).await?;
+        self.decode(&bytes, limits)
+    }
+
+    /// Reads a message that may have been joined from those of many senders, and gives `take` one resource at a time.
+    /// In Protobuf, the limit of fields is that of each resource. After an error, some may have been taken.
+    pub async fn read_resources(
+        &self,
+        body: Body,
+        limits: Limits,
+        mut take: impl FnMut(Message),
+    ) -> Result<(), Refusal> {
+        let bytes = self.read_bytes(body, limits, &mut 0).await?;
+        if self.protocol == Some(Protocol::Json) {
+            return self.decode(&bytes, limits).map(take);
+        }
+        let mut rest = &bytes[..];
+        while !rest.is_empty() {
+            let resource = fields::split_off_resource(&mut rest).ok_or_else(|| malformed(INVALID_FIELD))?;
+            take(self.decode(resource, limits)?);
+        }
+        Ok(())
+    }
+
+    async fn read_bytes(&self, mut body: Body, limits: Limits, cost: &mut usize) -> Result<Bytes, Refusal> {
+        self.signal()?;
         let protocol = self.protocol.ok_or(Refusal::Encoding)?;
         let too_long = Refusal::TooLarge { limit: limits.bytes, unit: "bytes" };
-        let mut bytes = match Limited::new(body, limits.bytes).collect().await {
-            Ok(collected) => collected.to_bytes(),
-            Err(error) => {
-                *cost += limits.bytes;
-                return Err(if error.is::<LengthLimitError>() { too_long } else { malformed(error) });
+        // The frames are not kept: each takes memory of its own, and may have a single byte.
+        let mut received = Vec::new();
+        while let Some(frame) = body.frame().await {
+            let Ok(data) = frame.map_err(malformed)?.into_data() else { continue };
+            *cost += data.len();
+            if received.len() + data.len() > limits.bytes {
+                return Err(too_long);
             }
-        };
-        *cost += bytes.len();
+            received.extend_from_slice(&data);
+        }
+        let mut bytes = Bytes::from(received);
         let is_compressed = match protocol {
             Protocol::Grpc => take_grpc_prefix(&mut bytes)?,
             Protocol::Protobuf | Protocol::Json => !matches!(self.encoding.as_str(), "" | "identity"),
@@ -146,14 +175,22 @@ impl Call {
             }
             bytes = plain.into();
         }
+        Ok(bytes)
+    }
+
+    fn decode(&self, bytes: &[u8], limits: Limits) -> Result<Message, Refusal> {
+        let signal = self.signal()?;
         let too_many = Refusal::TooLarge { limit: limits.fields, unit: "fields" };
-        match protocol {
-            Protocol::Json if fields::json_exceeds(&bytes, limits.fields) => Err(too_many),
-            Protocol::Json => Message::from_json(signal, &bytes).map_err(malformed),
-            Protocol::Grpc | Protocol::Protobuf if fields::protobuf_exceeds(&bytes, limits.fields) => {
-                Err(too_many)
+        if self.protocol == Some(Protocol::Json) {
+            if fields::json_exceeds(bytes, limits.fields) {
+                return Err(too_many);
             }
-            Protocol::Grpc | Protocol::Protobuf => Message::decode(signal, &bytes).map_err(malformed),
+            return Message::from_json(signal, bytes).map_err(malformed);
+        }
+        match fields::check_protobuf(signal, bytes, limits.fields) {
+            Ok(()) => Message::decode(signal, bytes).map_err(malformed),
+            Err(Unfit::TooManyFields) => Err(too_many),
+            Err(Unfit::Malformed) => Err(malformed(INVALID_FIELD)),
         }
     }
 

@@ -8,17 +8,23 @@ use skein_model::attr;
 use skein_otlp::proto::collector::trace::v1::ExportTraceServiceRequest;
 use skein_otlp::proto::common::v1::any_value::Value;
 use skein_otlp::proto::common::v1::{AnyValue, KeyValue};
-use skein_otlp::proto::trace::v1::span::SpanKind;
+use skein_otlp::proto::trace::v1::span::{Event, SpanKind};
 use skein_otlp::proto::trace::v1::status::StatusCode;
 use skein_otlp::proto::trace::v1::{Span, Status};
 
 use crate::trace::{EventJson, LinkJson, SpanJson};
 
+/// Each span gets a copy of some attributes of its resource, which are cut to this length.
+const MAX_RESOURCE_CHARS: usize = 256;
+/// About the memory of a value, an event or a link, and that of a map with a few entries.
+const VALUE_BYTES: usize = 48;
+const MAP_BYTES: usize = 512;
+
 /// A span with its trace id.
 pub(super) struct Received {
     pub(super) trace_id: String,
     pub(super) span: SpanJson,
-    /// The length of its encoding.
+    /// About the memory that it takes beyond that of any span.
     pub(super) bytes: usize,
 }
 
@@ -40,8 +46,13 @@ pub(super) fn spans(request: ExportTraceServiceRequest) -> (Vec<Received>, usize
 
 fn convert(span: Span, resource: &BTreeMap<String, serde_json::Value>) -> Option<Received> {
     let trace_id = id(&span.trace_id, 16)?;
-    let bytes = prost::Message::encoded_len(&span);
-    let text = |name: &str| resource.get(name).and_then(|value| value.as_str()).map(str::to_owned);
+    let of_event = |event: &Event| VALUE_BYTES + map_overhead(&event.attributes);
+    let bytes = prost::Message::encoded_len(&span)
+        + span.attributes.iter().map(|pair| overhead(pair.value.as_ref())).sum::<usize>()
+        + span.events.iter().map(of_event).sum::<usize>()
+        + span.links.len() * VALUE_BYTES;
+    let text =
+        |name: &str| Some(resource.get(name)?.as_str()?.chars().take(MAX_RESOURCE_CHARS).collect::<String>());
     let events = span.events.into_iter().map(|event| EventJson {
         name: event.name,
         unix_ns: event.time_unix_nano,
@@ -82,6 +93,21 @@ fn convert(span: Span, resource: &BTreeMap<String, serde_json::Value>) -> Option
     Some(Received { trace_id, span, bytes })
 }
 
+/// The memory of a value beyond the length of its encoding, in which an empty one has two bytes.
+fn overhead(value: Option<&AnyValue>) -> usize {
+    let nested = match value.and_then(|value| value.value.as_ref()) {
+        Some(Value::ArrayValue(array)) => array.values.iter().map(|value| overhead(Some(value))).sum(),
+        Some(Value::KvlistValue(list)) => map_overhead(&list.values),
+        _ => 0,
+    };
+    VALUE_BYTES + nested
+}
+
+fn map_overhead(pairs: &[KeyValue]) -> usize {
+    let of_map = if pairs.is_empty() { 0 } else { MAP_BYTES };
+    of_map + pairs.iter().map(|pair| overhead(pair.value.as_ref())).sum::<usize>()
+}
+
 fn id(bytes: &[u8], length: usize) -> Option<String> {
     (bytes.len() == length && bytes.iter().any(|byte| *byte != 0)).then(|| HEXLOWER.encode(bytes))
 }
@@ -113,5 +139,20 @@ fn json(value: Option<AnyValue>) -> serde_json::Value {
             .collect::<serde_json::Map<_, _>>()
             .into(),
         Some(Value::StringValueStrindex(index)) => json!(index),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn span_counts_by_its_memory_and_copies_little_of_its_resource() {
+        let resource = BTreeMap::from([(attr::SERVICE_NAME.to_owned(), json!("a".repeat(1 << 20)))]);
+        let events = vec![Event { attributes: vec![KeyValue::default()], ..Event::default() }; 1_000];
+        let span = Span { trace_id: vec![1; 16], span_id: vec![1; 8], events, ..Span::default() };
+        let received = convert(span, &resource).unwrap();
+        assert_eq!(received.span.service.len(), MAX_RESOURCE_CHARS);
+        assert!(received.bytes > 1_000 * MAP_BYTES, "{}", received.bytes);
     }
 }

@@ -9,7 +9,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::{Store, convert};
 
-const LIMITS: Limits = Limits { bytes: 16 << 20, fields: 2_000_000 };
+/// Twice the fields that a node takes from a Machine.
+const LIMITS: Limits = Limits { bytes: 16 << 20, fields: 500_000 };
 
 pub(super) async fn serve(listener: TcpListener, store: Store) {
     let router = Router::new().fallback(export).with_state(store);
@@ -24,11 +25,14 @@ async fn export(State(store): State<Store>, request: Request) -> Response {
     if call.signal() != Ok(Signal::Traces) {
         return call.respond(Err(Refusal::Unsupported));
     }
-    let result = call.read(body, LIMITS, &mut 0).await.and_then(|message| {
-        let Message::Traces(request) = message else { return Err(Refusal::Unsupported) };
-        let (spans, rejected) = convert::spans(request);
-        store.add(spans);
-        Ok(rejected)
-    });
-    call.respond(result)
+    let mut all_rejected = 0;
+    let take = |message| {
+        if let Message::Traces(request) = message {
+            let (spans, rejected) = convert::spans(request);
+            store.add(spans);
+            all_rejected += rejected;
+        }
+    };
+    let result = call.read_resources(body, LIMITS, take).await;
+    call.respond(result.map(|()| all_rejected))
 }
