@@ -2,11 +2,13 @@
 //! them.
 
 mod dns;
+mod local_channels;
 
 use bytes::{Bytes, BytesMut};
 pub use dns::dns;
 use fly_toml::{AppConfig, Format, MAX_BYTES, Severity, render};
 use http::HeaderValue;
+pub use local_channels::{keeper_channel, otlp, session_frames};
 use skein_app_config::load;
 use skein_app_config::machine_config;
 use skein_cluster::token::JoinTokenText;

@@ -39,15 +39,17 @@ impl Notice {
     }
 }
 
+/// What one side tells the other.
 #[derive(Debug, Default)]
-pub(crate) struct List {
-    pub(crate) sockets: Vec<OwnedFd>,
-    pub(crate) notices: Vec<Notice>,
-    pub(crate) is_serving: bool,
+pub struct List {
+    pub sockets: Vec<OwnedFd>,
+    pub notices: Vec<Notice>,
+    pub is_serving: bool,
 }
 
+/// One end of the connection.
 #[derive(Debug)]
-pub(crate) struct Channel(Socket);
+pub struct Channel(Socket);
 
 /// The path of a socket has at most 107 bytes, so it leads through a descriptor of its directory.
 fn socket_at(directory: &Path, attach: fn(&Socket, &SockAddr) -> io::Result<()>) -> io::Result<Socket> {
@@ -82,7 +84,7 @@ impl AsFd for Channel {
 }
 
 impl Channel {
-    pub(crate) fn new(socket: Socket) -> io::Result<Self> {
+    pub fn new(socket: Socket) -> io::Result<Self> {
         socket.set_read_timeout(Some(TIMEOUT))?;
         socket.set_write_timeout(Some(TIMEOUT))?;
         Ok(Self(socket))
@@ -96,7 +98,7 @@ impl Channel {
         recv(self, &mut [0], RecvFlags::DONTWAIT | RecvFlags::PEEK) == Err(Errno::AGAIN)
     }
 
-    pub(crate) fn send<'a>(
+    pub fn send<'a>(
         &self,
         sockets: impl IntoIterator<Item = &'a OwnedFd>,
         notices: &[Notice],
@@ -119,7 +121,7 @@ impl Channel {
         Ok(())
     }
 
-    pub(crate) fn receive(&self) -> io::Result<List> {
+    pub fn receive(&self) -> io::Result<List> {
         let mut list = List::default();
         loop {
             let mut bytes = [0; 1_024];

@@ -10,6 +10,6 @@ mod kept;
 #[cfg(test)]
 mod tests;
 
-pub use channel::{Notice, is_running};
+pub use channel::{Channel, List, Notice, is_running};
 pub use keeper::{HOLD_TIME, SUBCOMMAND, main};
 pub use kept::{KeptSockets, Transport};
