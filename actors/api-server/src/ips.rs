@@ -26,6 +26,7 @@ use super::body::{JsonBody, Params, no_content, ok};
 use super::certificates::add_own_name;
 use super::error::ApiError;
 use super::route::{Access, Route, delete, get, post};
+use super::shares::Share;
 
 /// The region of an address that is not bound to one.
 const GLOBAL: &str = "global";
@@ -199,9 +200,9 @@ async fn allocate(
     let lacks_pool =
         claims::allows_claims(&facts) && !facts.reachable_pools().iter().any(|pool| pool.addr().is_ipv4());
     let allocation = if kind == AddressKind::V4 && (request.claim || lacks_pool) {
-        claims::claim(&state, &headers, app, &ports).await?
+        claims::claim(&state, &caller, &headers, app, &ports).await?
     } else {
-        allocate_public(&state, app, kind).await?
+        allocate_public(&state, &caller, app, kind).await?
     };
     add_own_name(&state, app, &ports).await;
     let facts = state.facts();
@@ -210,8 +211,32 @@ async fn allocate(
     Ok(ok(&json))
 }
 
-async fn allocate_public(state: &ApiState, app: &App, kind: AddressKind) -> Result<Allocation, ApiError> {
+/// The organization's share of the pools for a kind of address. `None` for the shared address.
+fn share_of(facts: &Facts, app: &App, kind: AddressKind) -> Option<Share> {
+    let pools = facts.pools()?;
+    match kind {
+        AddressKind::SharedV4 => None,
+        AddressKind::V4 => {
+            let size = pools.v4.iter().map(|pool| pool.hosts().size_hint().0).sum();
+            Some(Share::of_pool(app.org, size, "dedicated IPv4 addresses"))
+        }
+        AddressKind::V6 => Some(Share::of_pool(app.org, pools.v6.hosts().size_hint().0, "IPv6 addresses")),
+    }
+}
+
+async fn allocate_public(
+    state: &ApiState,
+    caller: &Caller,
+    app: &App,
+    kind: AddressKind,
+) -> Result<Allocation, ApiError> {
+    let _lock = state.share_locks.lock(app.org).await;
     let facts = state.facts();
+    if let Some(share) = share_of(&facts, app, kind) {
+        let taken =
+            facts.addresses().filter(|address| address.kind == kind && share.includes(&facts, address.app));
+        share.check(caller, taken.count() + 1)?;
+    }
     let outcome = state.propose(Command::Allocate { app: app.id, kind }).await.map_err(|mut error| {
         if kind == AddressKind::V4
             && claims::allows_claims(&facts)

@@ -28,6 +28,7 @@ mod route;
 mod routes;
 mod secret_keys;
 mod secrets;
+mod shares;
 mod silence;
 mod skein;
 mod state;

@@ -4,6 +4,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use axum::Router;
+use skein_locks::Locks;
+use skein_model::OrgId;
 use skein_model::facts::{Command, Facts, Outcome};
 use skein_node::NodeHandle;
 use tokio_util::task::TaskTracker;
@@ -26,6 +28,8 @@ pub(crate) struct ApiState {
     pub(crate) name_locks: Arc<NameLocks>,
     /// The calls that create and remove WireGuard peers.
     pub(crate) peer_changes: Arc<OrgQueues>,
+    /// Locked while an organization takes addresses or ports.
+    pub(crate) share_locks: Arc<Locks<OrgId>>,
     /// Tasks that outlive the call that started them, such as streams to Machines. They end with the node.
     pub(crate) tasks: TaskTracker,
     /// Builds the routes, for a handler that calls other routes of this node.
@@ -39,6 +43,7 @@ impl ApiState {
             leases: Arc::default(),
             name_locks: Arc::default(),
             peer_changes: Arc::default(),
+            share_locks: Arc::default(),
             tasks: TaskTracker::new(),
             routes,
         }

@@ -11,8 +11,10 @@ use skein_model::service::{PublicPort, ServicePorts};
 
 use super::servers::{self, Trial};
 use crate::ApiState;
+use crate::auth::Caller;
 use crate::error::ApiError;
 use crate::release_target::read_target;
+use crate::shares::Share;
 
 const WAYS_OUT: &str = "choose another port, or give the app an address of its own (`skein ips pool add`)";
 
@@ -60,10 +62,12 @@ fn shared_by_others(
 /// Claims those of `ranges` whose clients send no host name, if every server that answers can open them.
 pub(super) async fn claim(
     state: &ApiState,
+    caller: &Caller,
     headers: &HeaderMap,
     app: &App,
     ranges: &BTreeSet<ServicePorts>,
 ) -> Result<Allocation, ApiError> {
+    let _lock = state.share_locks.lock(app.org).await;
     let facts = state.facts();
     if !facts.is_on_servers() {
         return Err(ApiError::unprocessable("only servers have ports to claim; allocate an address instead"));
@@ -79,6 +83,11 @@ pub(super) async fn claim(
     {
         ports.clone_from(&claim.ports);
     }
+    let share = Share::of_ports(app.org);
+    let others = facts.apps().filter(|other| other.id != app.id && share.includes(&facts, other.id));
+    let taken: usize =
+        others.filter_map(|other| facts.claim_of(other.id)).map(|claim| claim.ports.len()).sum();
+    share.check(caller, taken + ports.len())?;
     check_unclaimed(&facts, app.id, ranges)?;
     if let Some(port) = shared_by_others(&state.node().reader.load(), &facts, app.id, &ports) {
         return Err(ApiError::conflict(format!(

@@ -10,7 +10,7 @@ use axum::response::Response;
 use skein_api_types::egress::{AllocateEgress, CheckEgress, EgressCheckJson, EgressJson};
 use skein_clock as clock;
 use skein_dns::{DnsClient, QueryResult, QueryType};
-use skein_model::facts::{AddressPair, Command, EgressPair, Facts, Outcome};
+use skein_model::facts::{AddressPair, App, Command, EgressPair, Facts, Outcome};
 use skein_model::isolation::Isolation;
 use skein_model::policy::Transport;
 use skein_model::policy::explain::explain;
@@ -26,6 +26,7 @@ use crate::body::complete::{json, ok};
 use crate::body::{JsonBody, no_content};
 use crate::error::ApiError;
 use crate::machines::TargetMachine;
+use crate::shares::Share;
 use crate::silence::machine_not_in_cluster_view;
 
 /// How long a node may take to say which addresses it offers.
@@ -68,7 +69,7 @@ pub(super) async fn allocate(
     JsonBody(request): JsonBody<AllocateEgress>,
 ) -> Result<Response, ApiError> {
     let facts = state.facts();
-    let app = caller.accessible_app(&facts, &app)?.id;
+    let &App { id: app, org, .. } = caller.accessible_app(&facts, &app)?;
     let (region, machine) = match (request.region, request.machine) {
         (Some(_), Some(_)) => {
             return Err(ApiError::bad_request(
@@ -88,6 +89,11 @@ pub(super) async fn allocate(
         }
     };
     let candidates = candidates(&state, region).await?;
+    let _lock = state.share_locks.lock(org).await;
+    let facts = state.facts();
+    let share = Share::of_pool(org, candidates.len(), "this region's static egress addresses");
+    let taken = facts.egress().filter(|pair| pair.region == region && share.includes(&facts, pair.app));
+    share.check(&caller, taken.count() + 1)?;
     let Outcome::Egress(pair) = state.propose(Command::AllocateEgress { app, machine, candidates }).await?
     else {
         return Err(ApiError::internal("the cluster store allocated no addresses and gave no reason"));
