@@ -91,6 +91,18 @@ impl<K: Ord + Clone, V: Default> Table<K, V> {
         self.0.load().get(key).map_or(fresh, Arc::clone)
     }
 
+    /// Forgets the keys for which `keep` is false.
+    pub fn retain(&self, keep: impl Fn(&K) -> bool) {
+        if self.0.load().keys().all(&keep) {
+            return;
+        }
+        self.0.rcu(|all| {
+            let mut all = BTreeMap::clone(all);
+            all.retain(|key, _| keep(key));
+            all
+        });
+    }
+
     /// Returns the counters of all keys so far.
     pub fn all(&self) -> Arc<BTreeMap<K, Arc<V>>> {
         self.0.load_full()

@@ -503,8 +503,20 @@ impl Edge {
         self.0.state.estimates.load().get(machine).map_or(0, |estimate| estimate.own_requests())
     }
 
+    /// Forgets the counters of apps that are destroyed.
+    pub fn forget_destroyed_apps(&self) {
+        let state = &self.0.state;
+        // The cluster view is loaded after the counters, so it has every app that has got its first one meanwhile.
+        state.metrics.retain_apps(|app| state.reader.load().apps.contains_key(&app));
+        if let Some(follow_ups) = &state.config.follow_ups {
+            follow_ups.retain_apps(|app| state.reader.load().app_by_name(app.as_str()).is_some());
+        }
+    }
+
     /// All metrics of the edge and worker.
     pub fn metrics(&self) -> Families {
+        // The last request of an app can end after the app.
+        self.forget_destroyed_apps();
         let state = &self.0.state;
         let region = state.config.region.as_str();
         let host = state.config.node_name.as_str();

@@ -28,6 +28,7 @@ use crate::proxy::hosts;
 use crate::proxy::state::ProxyState;
 use crate::shared::client_addresses::ClientAddresses;
 use crate::shared::http_version::HttpVersion;
+use crate::shared::metrics::ServerName;
 
 /// The first byte of a TLS connection: the type of its first record (RFC 8446 section 5.1).
 pub(crate) const HANDSHAKE: u8 = 22;
@@ -133,7 +134,7 @@ where
         // The handshake was a TLS-ALPN-01 challenge, which is complete.
         Ok(None) => None,
         Err(failure) => {
-            report_failure(state, addresses, &failure, name.as_deref());
+            report_failure(state, addresses, &failure, name.as_ref());
             None
         }
     }
@@ -144,7 +145,7 @@ fn report_failure(
     state: &ProxyState,
     addresses: ClientAddresses,
     failure: &HandshakeFailure,
-    name: Option<&str>,
+    name: Option<&ServerName>,
 ) {
     let code = failure.code();
     state.metrics.tls.add(code, name);
@@ -178,7 +179,7 @@ async fn perform_handshake<S>(
     addresses: ClientAddresses,
     stream: S,
     chains: &[HandlerChain],
-    server_name: &mut Option<String>,
+    server_name: &mut Option<ServerName>,
 ) -> Result<Option<(ClientTlsStream<S>, TlsSession, &'static str)>, HandshakeFailure>
 where
     S: AsyncRead + AsyncWrite + Unpin,
@@ -206,7 +207,10 @@ where
         app.is_ok_and(|app| config_wait::is_port_pending(cluster_view, app, addresses.public.port()))
     };
     let cluster_view = config_wait::wait_while(state, is_pending).await;
-    *server_name = name.clone().filter(|name| hosts::app(&cluster_view, addresses.public.ip(), name).is_ok());
+    *server_name = name.clone().and_then(|name| {
+        let app = hosts::app(&cluster_view, addresses.public.ip(), &name).ok()?.app.id;
+        Some(ServerName { app, name })
+    });
     let chosen = choose(state, &cluster_view, addresses, name, chains);
     let (app, chain, config) = match chosen {
         Ok(chosen) => chosen,

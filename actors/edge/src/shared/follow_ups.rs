@@ -83,6 +83,11 @@ impl FollowUps {
         self.0.skipped.load(Ordering::Relaxed)
     }
 
+    /// Forgets the rates of the apps for which `keep` is false.
+    pub(crate) fn retain_apps(&self, keep: impl Fn(&AppName) -> bool) {
+        self.0.per_app.retain(keep);
+    }
+
     /// Gives the record a trace if the request gets one only now.
     #[cold]
     pub(crate) fn offer(&self, kind: TraceKind, record: &mut RequestRecord, trace: &Trace) {

@@ -80,9 +80,16 @@ impl Drop for ClientConnection {
 }
 
 /// Failed TLS handshakes, by the index of their code in [`HANDSHAKE_ERRORS`] and by the server name that the
-/// client sent. The name is empty unless it belongs to an app.
+/// client sent, if that belongs to an app.
 #[derive(Debug, Default)]
-pub(crate) struct HandshakeErrors(Table<(usize, Box<str>), AtomicU64>);
+pub(crate) struct HandshakeErrors(Table<(usize, Option<ServerName>), AtomicU64>);
+
+/// The server name of a client's hello, with the app that it leads to.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct ServerName {
+    pub(crate) app: AppId,
+    pub(crate) name: String,
+}
 
 /// The codes of failed TLS handshakes.
 const HANDSHAKE_ERRORS: [ErrorCode; 8] = [
@@ -98,12 +105,12 @@ const HANDSHAKE_ERRORS: [ErrorCode; 8] = [
 
 impl HandshakeErrors {
     /// Counts a failed handshake. Codes that are not in the list count as PT04.
-    pub(crate) fn add(&self, code: ErrorCode, server_name: Option<&str>) {
+    pub(crate) fn add(&self, code: ErrorCode, server_name: Option<&ServerName>) {
         let code = HANDSHAKE_ERRORS.iter().position(|listed| *listed == code).unwrap_or(0);
-        let key = (code, Box::from(server_name.unwrap_or_default()));
+        let key = (code, server_name.cloned());
         let known = self.0.all();
         let has_room = known.len() < MAX_NAMED_SERIES || known.contains_key(&key);
-        let key = if has_room { key } else { (code, Box::default()) };
+        let key = if has_room { key } else { (code, None) };
         self.0.of(&key).fetch_add(1, Ordering::Relaxed);
     }
 }
@@ -163,6 +170,12 @@ impl Metrics {
 
     pub(crate) fn app(&self, app: AppId) -> Arc<AppCounters> {
         self.apps.of(&app)
+    }
+
+    /// Forgets the counters of the apps for which `keep` is false.
+    pub(crate) fn retain_apps(&self, keep: impl Fn(AppId) -> bool) {
+        self.apps.retain(|app| keep(*app));
+        self.tls.0.retain(|(_, server_name)| server_name.as_ref().is_none_or(|name| keep(name.app)));
     }
 
     /// The responses of each app since the start of the node.

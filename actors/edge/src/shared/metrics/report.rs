@@ -75,7 +75,11 @@ impl Metrics {
     fn add_connection_errors(&self, families: &mut Families, node: &Labels) {
         let mut errors: BTreeMap<(usize, Box<str>), u64> =
             (0..HANDSHAKE_ERRORS.len()).map(|code| ((code, Box::default()), 0)).collect();
-        errors.extend(self.tls.0.all().iter().map(|(key, count)| (key.clone(), read(count))));
+        for ((code, server_name), count) in self.tls.0.all().iter() {
+            // At their own addresses, several apps can be asked for the same name.
+            let name = server_name.as_ref().map(|server_name| server_name.name.as_str());
+            *errors.entry((*code, name.unwrap_or_default().into())).or_default() += read(count);
+        }
         families.counters(
             "fly_edge_tls_handshake_errors",
             "TLS handshakes that failed.",
