@@ -5,6 +5,7 @@ mod activity;
 mod connection_handler;
 mod datagrams;
 mod listener;
+mod mappings;
 mod ports;
 mod restart;
 
@@ -40,6 +41,7 @@ use crate::client::config_wait;
 use crate::client::limit::Clients;
 use crate::edge::connection_handler::HandlerHandle;
 use crate::edge::listener::{ListenerHandle, Port};
+pub use crate::edge::mappings::MappedPort;
 use crate::edge::ports::{TcpPort, listen};
 use crate::peer::serve;
 use crate::proxy::hosts;

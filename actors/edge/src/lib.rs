@@ -28,7 +28,7 @@ mod tcp;
 mod udp;
 mod worker;
 
-pub use edge::{Edge, EdgeCounts, MapError};
+pub use edge::{Edge, EdgeCounts, MapError, MappedPort};
 pub use shared::batched_writer::flush_before_park;
 pub use shared::certificates::Certificates;
 pub use shared::config::EdgeConfig;

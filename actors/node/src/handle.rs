@@ -60,6 +60,8 @@ pub struct NodeHandle {
     pub backups: Backups,
     /// The settings, with `data_dir` as an absolute path.
     pub config: Arc<NodeConfig>,
+    /// The data directory that the node found at its start.
+    pub(crate) data_dir: Arc<folder_tree::Anchor>,
     /// Connections to other nodes.
     pub backhaul: Backhaul,
     /// Round-trip times and failure suspicion of the other nodes.

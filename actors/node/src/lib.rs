@@ -40,6 +40,7 @@ mod format_level;
 mod health;
 mod join;
 mod keeper;
+mod leftovers;
 mod local_tasks;
 mod machine_api;
 mod machine_secrets;

@@ -24,6 +24,8 @@ use super::outside_network::NodeServers;
 use super::trusted_roots::TrustedRoots;
 use crate::machine_token;
 
+/// The directory in `data_dir` that has a directory for each Machine.
+pub(super) const DIRECTORY: &str = "api";
 const MAX_CONNECTIONS: usize = 64;
 
 /// The Machine of this node whose program has sent a request.

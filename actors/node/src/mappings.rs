@@ -1,13 +1,14 @@
 //! Maps the public addresses and ports of apps to local ones. In a testbed, the public addresses are not routable, so
 //! clients connect to the local address instead. Each mapping is created when it is first asked for, and kept across
-//! restarts of the node.
+//! restarts of the node until no app has the address.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use skein_cluster::BoxFuture;
-use skein_edge::Edge;
+use skein_edge::{Edge, MappedPort};
+use skein_model::service::PublicPort;
 use skein_model::{NodeName, local_ports};
 use tokio::sync::Mutex;
 
@@ -158,6 +159,23 @@ impl Mappings {
             }
             Ok(connect)
         })
+    }
+
+    /// Closes the mappings for which `keep` is false.
+    ///
+    /// # Errors
+    /// When a file can't be written. The next start of the node then opens the mapping again, and closes it.
+    pub(crate) async fn retain(&self, keep: impl FnMut(MappedPort) -> bool) -> anyhow::Result<()> {
+        let mut tcp = self.tcp.lock().await;
+        let mut udp = self.udp.lock().await;
+        let closed = self.edge.retain_mappings(keep).await;
+        let remove =
+            |path: &Path, mappings: &mut BTreeMap<SocketAddr, SocketAddr>, port: fn(u16) -> PublicPort| {
+                let before = mappings.len();
+                mappings.retain(|public, _| !closed.contains(&(public.ip(), port(public.port()))));
+                if mappings.len() == before { Ok(()) } else { files::write(path, &*mappings) }
+            };
+        remove(&self.path, &mut tcp, PublicPort::Tcp).and(remove(&self.udp_path, &mut udp, PublicPort::Udp))
     }
 
     /// The local address that leads to `public` for connections that begin with a PROXY protocol header. The mapping is

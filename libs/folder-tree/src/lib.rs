@@ -8,6 +8,7 @@
 //!
 //! All functions block, and need `/proc`. An error names the entry at which it occurred.
 
+mod anchor;
 mod archive;
 mod capture;
 mod content;
@@ -22,6 +23,7 @@ mod scan;
 mod staging;
 mod walk;
 
+pub use anchor::Anchor;
 pub use archive::{SentAhead, pack, pack_ahead, unpack};
 pub use capture::{Advance, Capture, CapturedTree, copy};
 pub use content::open_content;

@@ -120,6 +120,11 @@ impl Machines {
         self.shared.table.records()
     }
 
+    /// Whether this node has the Machine, and has not destroyed it.
+    pub fn has(&self, id: MachineId) -> bool {
+        self.shared.table.entry(id).is_some_and(|entry| !entry.view.borrow().stored.state.is_final())
+    }
+
     /// The last lines that a Machine wrote, oldest first.
     pub fn logs(&self, id: MachineId) -> Option<Vec<LogLine>> {
         self.shared.table.entry(id).map(|entry| entry.log.lines_after(0))

@@ -123,6 +123,7 @@ pub(super) async fn assemble(
     });
     let node = NodeHandle {
         config: Arc::new(NodeConfig { data_dir: data_dir.clone(), ..config.clone() }),
+        data_dir: Arc::clone(&prepared.anchor),
         backups,
         name: name.clone(),
         number,

@@ -13,7 +13,7 @@ use crate::disk::DiskWatch;
 use crate::handle::NodeHandle;
 use crate::transport::ConfigFetcher;
 use crate::{
-    authority, edges, egress, events, expiry, format_level, keys, own_certificates, propagate,
+    authority, edges, egress, events, expiry, format_level, keys, leftovers, own_certificates, propagate,
     supervised_task,
 };
 
@@ -92,6 +92,8 @@ pub(super) async fn start(
         gossip,
     };
     supervised_task::add(root, "disk", move |cancel| disk.clone().run(cancel)).await?;
+    let handle = node.clone();
+    supervised_task::add(root, "leftovers", move |cancel| leftovers::run(handle.clone(), cancel)).await?;
     let backups = node.backups.clone();
     supervised_task::add(root, "backups", move |cancel| backups.clone().run(cancel)).await?;
     let NodeHandle { machines, gossip, .. } = node.clone();

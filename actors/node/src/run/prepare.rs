@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use anyhow::Context as _;
+use folder_tree::Anchor;
 use skein_certs::{AcmeConfig, Resolver};
 use skein_descriptors as descriptors;
 use skein_model::RegionCode;
@@ -23,6 +24,7 @@ pub(super) struct Prepared {
     pub(super) config: NodeConfig,
     /// The data directory as an absolute path, because the init processes of Machines start in another directory.
     pub(super) data_dir: PathBuf,
+    pub(super) anchor: Arc<Anchor>,
     /// The ports of the last run.
     pub(super) last_ports: Ports,
     pub(super) sockets: KeptSockets,
@@ -40,6 +42,7 @@ impl Prepared {
     pub(super) fn new(config: NodeConfig) -> anyhow::Result<Self> {
         let data_dir = std::path::absolute(&config.data_dir).context("find `data_dir`")?;
         std::fs::create_dir_all(&data_dir).with_context(|| format!("make {}", data_dir.display()))?;
+        let anchor = Arc::new(Anchor::new(&data_dir));
         let released =
             skein_storage::database::release_reserve(&data_dir).context("check the free disk space")?;
         reserve::check_space_for_new_node(&data_dir)?;
@@ -61,6 +64,7 @@ impl Prepared {
         Ok(Self {
             config,
             data_dir,
+            anchor,
             last_ports,
             sockets,
             acme,

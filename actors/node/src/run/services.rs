@@ -42,7 +42,7 @@ use crate::socks::SocksSecrets;
 use crate::stall::Stall;
 use crate::trusted_roots::TrustedRoots;
 use crate::udp_flows::nat::Nat;
-use crate::{autostop, dns, outside_address, secrets};
+use crate::{autostop, dns, machine_api, outside_address, secrets};
 
 /// The services of the node. No client and no other node can reach them yet.
 pub(super) struct Services {
@@ -126,9 +126,9 @@ impl Services {
             telemetry: telemetry.as_ref().map(|telemetry| telemetry.receiver.clone()),
         };
         let api_sockets = MachineApiSockets {
-            roots: TrustedRoots::new(data_dir.join("api")),
+            roots: TrustedRoots::new(data_dir.join(machine_api::DIRECTORY)),
             cluster_store: cluster_store.clone(),
-            directory: data_dir.join("api"),
+            directory: data_dir.join(machine_api::DIRECTORY),
             data_key: identity.data_key().clone(),
             servers: Arc::clone(&outside.servers),
         };
