@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
 use skein_api_client::CallError;
@@ -37,6 +37,9 @@ const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 const MAX_CONNECTIONS: usize = 10_000;
 /// The pause after `accept` has failed, so that the loop does not use a whole core.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
+
+/// How often a proxy asks whether its app still has the address.
+const ADDRESS_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// What a proxy represents: a public address and port of an app, as seen from a region.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -95,7 +98,7 @@ impl Anycast {
     }
 
     /// Returns the local address through which a client in `from` reaches `public`. The address stays the
-    /// same for the testbed's lifetime.
+    /// same as long as the app has `public`.
     ///
     /// # Errors
     /// If no port can be opened.
@@ -121,10 +124,15 @@ impl Anycast {
         proxies.insert(key.clone(), anycast_proxy);
         let shared = Arc::downgrade(&self.0);
         let mut listeners = self.0.listeners.lock().unwrap_or_else(PoisonError::into_inner);
+        while listeners.try_join_next().is_some() {}
         listeners.spawn(async move {
             let mut connections = JoinSet::new();
+            let mut released = std::pin::pin!(until_released(&shared, &key));
             loop {
-                let accepted = listener.accept().await;
+                let accepted = tokio::select! {
+                    accepted = listener.accept() => accepted,
+                    () = &mut released => break,
+                };
                 while connections.try_join_next().is_some() {}
                 let Some(shared) = shared.upgrade() else { return };
                 match accepted {
@@ -153,12 +161,43 @@ impl Anycast {
                     }
                 }
             }
+            drop(listener);
+            while connections.join_next().await.is_some() {}
         });
         Ok(anycast_proxy)
     }
 }
 
+/// Waits until the app no longer has the address, and forgets the proxy.
+async fn until_released(proxies: &Weak<AnycastProxies>, key: &AnycastKey) {
+    loop {
+        tokio::time::sleep(ADDRESS_CHECK_INTERVAL).await;
+        let Some(proxies) = proxies.upgrade() else { return };
+        if proxies.is_released(key).await {
+            proxies.proxies.lock().await.remove(key);
+            proxies.with_edge_addresses(|edges| edges.retain(|(.., other), _| other != key));
+            return;
+        }
+    }
+}
+
 impl AnycastProxies {
+    /// Whether every node says that the app does not have the address. A single node may be cut off from the news.
+    async fn is_released(&self, key: &AnycastKey) -> bool {
+        let ip = key.public.ip();
+        for view in self.testbed.nodes() {
+            let Some(api) = view.api() else { return false };
+            let is_released = match self.testbed.client(api, CALL_TIMEOUT).ips(&key.app).await {
+                Ok(list) => !list.placeholders.contains(&ip) && list.ips.iter().all(|listed| listed.ip != ip),
+                Err(error) => matches!(error, CallError::Refused { status: 404, .. }),
+            };
+            if !is_released {
+                return false;
+            }
+        }
+        true
+    }
+
     /// Connects to the first edge that accepts, and sends the PROXY protocol header with the client's
     /// address.
     async fn open(&self, key: &AnycastKey, source: SocketAddr) -> Option<TcpStream> {
@@ -267,19 +306,19 @@ impl AnycastProxies {
     /// Connects to an edge's address for connections with a PROXY protocol header.
     async fn dial(&self, key: &AnycastKey, node: NodeNumber, view: &NodeView) -> Option<TcpStream> {
         let edge_key = (node, view.incarnation, key.clone());
-        let cached = self.with_edge_addresses(|edges| edges.get(&edge_key).copied());
-        let edge = match cached {
-            Some(edge) => edge,
-            None => {
-                let edge = self.request_edge_address(key, view).await?;
-                self.with_edge_addresses(|edges| {
-                    edges.retain(|(other, incarnation, _), _| *other != node || *incarnation == edge_key.1);
-                    edges.insert(edge_key, edge);
-                });
-                edge
-            }
-        };
-        tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(edge)).await.ok()?.ok()
+        let connect = async |edge| tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(edge)).await.ok();
+        if let Some(edge) = self.with_edge_addresses(|edges| edges.get(&edge_key).copied())
+            // The edge has closed its listener if the app was destroyed, and has been created again since.
+            && let Ok(stream) = connect(edge).await?
+        {
+            return Some(stream);
+        }
+        let edge = self.request_edge_address(key, view).await?;
+        self.with_edge_addresses(|edges| {
+            edges.retain(|(other, incarnation, _), _| *other != node || *incarnation == edge_key.1);
+            edges.insert(edge_key, edge);
+        });
+        connect(edge).await?.ok()
     }
 
     async fn request_edge_address(&self, key: &AnycastKey, view: &NodeView) -> Option<SocketAddr> {
