@@ -12,6 +12,7 @@ mod support;
 
 mod autostart_burst;
 mod certificates;
+mod churn;
 mod connection;
 mod cut_link;
 mod dashboard;
