@@ -4,7 +4,7 @@
 //! for the local copy, however slow the link is. A volume that moves is sent ahead while its Machine runs, and only the
 //! changes follow after the Machine was stopped.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::{self, BufWriter, Read, Write};
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
@@ -287,7 +287,7 @@ impl Backups {
     /// Removes what a broken transfer has left. Blocks.
     pub(crate) fn sweep(&self) -> io::Result<()> {
         self.sent_ahead.blocking_lock().retain(|volume, _| self.facts().volume(volume).is_some());
-        let entries = match fs::read_dir(&self.config.directory) {
+        let entries = match self.config.data_dir.read_dir(&self.config.directory) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
             entries => entries?,
         };

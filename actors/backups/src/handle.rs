@@ -34,6 +34,8 @@ const DEFAULT_KEEP: u32 = 14;
 /// What the backups of a node need of the node.
 pub struct BackupsConfig {
     pub node: NodeNumber,
+    /// The directory that contains the next two.
+    pub data_dir: Arc<folder_tree::Anchor>,
     /// The directory for archives on their way. It is emptied at the start.
     pub directory: PathBuf,
     /// The directory for the keys of the repositories of this node's volumes.

@@ -256,7 +256,8 @@ impl Backups {
 
     /// Removes the keys of volumes that are gone. Blocks.
     pub(crate) fn sweep_keys(&self) -> std::io::Result<()> {
-        for entry in unless_missing(fs::read_dir(&self.config.keys_directory))?.into_iter().flatten() {
+        let entries = self.config.data_dir.read_dir(&self.config.keys_directory);
+        for entry in unless_missing(entries)?.into_iter().flatten() {
             let entry = entry?;
             if self.config.cluster_store.outdated().is_none()
                 && let Ok(volume) = entry.file_name().to_string_lossy().parse()

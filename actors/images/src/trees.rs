@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use folder_tree::Owner;
+use folder_tree::{Anchor, Owner};
 use skein_model::image::Digest;
 use skein_model::{MachineId, OrgId};
 
@@ -52,6 +52,8 @@ impl Ownership {
 
 #[derive(Debug)]
 pub(crate) struct Trees {
+    /// The directory of all images.
+    pub(crate) anchor: Anchor,
     trees: PathBuf,
     runs: PathBuf,
     ranges: Mutex<PathBuf>,
@@ -61,7 +63,8 @@ impl Trees {
     pub(crate) fn open(directory: &Path) -> io::Result<Self> {
         let trees = create_private(directory.join("trees"))?;
         let runs = create_private(directory.join("runs"))?;
-        Ok(Self { trees, runs, ranges: Mutex::new(directory.join("ranges.json")) })
+        let ranges = Mutex::new(directory.join("ranges.json"));
+        Ok(Self { anchor: Anchor::new(directory), trees, runs, ranges })
     }
 
     pub(crate) fn range_of(&self, org: OrgId) -> io::Result<Ownership> {
@@ -126,7 +129,7 @@ impl Trees {
     /// Discards the trees that are unlocked and that `keep` does not accept by their digest and the time since their
     /// last start. Writes new trees to the disk.
     pub(crate) fn sweep(&self, keep: impl Fn(Digest, Duration) -> bool) -> io::Result<()> {
-        for entry in fs::read_dir(&self.trees)? {
+        for entry in self.anchor.read_dir(&self.trees)? {
             let (tree, name) = entry.map(|entry| (entry.path(), entry.file_name()))?;
             let digest = name.to_str().and_then(|name| Digest::from_hex(name.split('-').next()?));
             let age = age(&tree)?;
@@ -165,7 +168,7 @@ impl Trees {
 
     /// Removes the directories of runs that have ended, and discarded trees. That needs no free space.
     pub(crate) fn sweep_runs(&self) -> io::Result<()> {
-        for entry in fs::read_dir(&self.runs)? {
+        for entry in self.anchor.read_dir(&self.runs)? {
             let run = entry?.path();
             // A new directory is locked a moment after it was made.
             if age(&run)? > Duration::from_secs(1) && lock_if_unused(&run)?.is_some() {

@@ -184,6 +184,7 @@ impl Images {
         // First, because the other steps may fail on a full disk.
         self.0.trees.sweep_runs()?;
         let store = &self.0.store;
+        let names = |directory| names(&self.0.trees.anchor, directory);
         // In this order: a blob has a grant or an image before it has its file.
         let blobs = names(&store.blobs)?;
         let grants = names(&store.grants)?;
@@ -223,8 +224,8 @@ impl Images {
     }
 }
 
-fn names(directory: &Path) -> io::Result<Vec<String>> {
-    fs::read_dir(directory)?.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect()
+fn names(anchor: &folder_tree::Anchor, directory: &Path) -> io::Result<Vec<String>> {
+    anchor.read_dir(directory)?.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect()
 }
 
 /// Removes a file if `is_due` accepts its age. The file may be gone already.

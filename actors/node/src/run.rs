@@ -131,10 +131,11 @@ impl Node {
     }
 
     /// Serves until a signal, the end of standard input (with `exit_with_stdin`), the node's removal from the cluster,
-    /// a second process with its identity, or a background task that keeps failing ends it.
+    /// a second process with its identity, the replacement of its data directory, or a background task that keeps
+    /// failing ends it.
     ///
     /// # Errors
-    /// When the node can't serve, or when its removal, a second process or a failing task has ended it.
+    /// When the node can't serve, or when anything but a signal or the end of standard input has ended it.
     pub async fn serve(self, api: Api) -> anyhow::Result<()> {
         let Self { prepared, telemetry, cluster, signals, tasks, listeners, assembled } = self;
         let handover = listeners.handover.clone();

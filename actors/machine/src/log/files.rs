@@ -11,6 +11,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use folder_tree::Anchor;
 use skein_model::MachineId;
 
 use super::{LogLine, MachineLog};
@@ -22,6 +23,7 @@ const MAX_FILE_BYTES: u64 = 2 << 20;
 
 #[derive(Debug)]
 pub(crate) struct LogFiles {
+    data_dir: Arc<Anchor>,
     directory: PathBuf,
     /// The Machines that have a file. It is locked while files are written.
     machines: Mutex<Option<Vec<MachineId>>>,
@@ -46,8 +48,8 @@ fn decode(text: &str) -> Option<LogLine> {
 }
 
 impl LogFiles {
-    pub(crate) fn new(directory: PathBuf) -> Self {
-        Self { directory, machines: Mutex::default() }
+    pub(crate) fn new(data_dir: Arc<Anchor>, directory: PathBuf) -> Self {
+        Self { data_dir, directory, machines: Mutex::default() }
     }
 
     /// Adds the lines of the file to a log that has none yet. Lines that a crash has damaged are left out.
@@ -65,9 +67,10 @@ impl LogFiles {
     pub(crate) fn save(&self, logs: &[Arc<MachineLog>]) -> io::Result<()> {
         let mut known = self.machines.lock().unwrap_or_else(PoisonError::into_inner);
         let machines: Vec<MachineId> = logs.iter().map(|log| log.machine).collect();
+        self.data_dir.check()?;
         if known.as_ref() != Some(&machines) {
             DirBuilder::new().recursive(true).mode(0o700).create(&self.directory)?;
-            for entry in fs::read_dir(&self.directory)? {
+            for entry in self.data_dir.read_dir(&self.directory)? {
                 let entry = entry?;
                 let machine = entry.file_name().to_str().and_then(|name| name.parse().ok());
                 if machine.is_none_or(|machine| !machines.contains(&machine)) {
@@ -128,7 +131,7 @@ mod tests {
     #[tokio::test]
     async fn restarted_node_has_the_newest_lines_and_the_file_stays_within_its_limit() {
         let directory = tempfile::tempdir().unwrap();
-        let files = LogFiles::new(directory.path().to_owned());
+        let files = LogFiles::new(Anchor::new(directory.path()).into(), directory.path().to_owned());
         let before = log();
         let path = directory.path().join(before.machine.to_string());
         for round in 0..20 {

@@ -266,7 +266,7 @@ impl Machines {
         for (parent, locks) in
             [(&shared.volumes, &shared.volume_locks), (&shared.snapshots, &shared.snapshot_locks)]
         {
-            for id in files::list(parent).await.map_err(failed)?.unfinished {
+            for id in files::list(&shared.data_dir, parent).await.map_err(failed)?.unfinished {
                 // The copy is under way while it is locked.
                 let Some(_lock) = locks.try_lock(id.clone()) else { continue };
                 result = result.and(files::remove_unfinished(&parent.join(id)).await.map_err(failed));

@@ -151,7 +151,7 @@ impl Machines {
 
     /// Measures the volumes, each for at most a hundredth of the time.
     pub async fn measure_volumes(&self) -> io::Result<()> {
-        let names = files::list(&self.shared.volumes).await?.finished;
+        let names = files::list(&self.shared.data_dir, &self.shared.volumes).await?.finished;
         let ids: Vec<VolumeId> = names.iter().filter_map(|name| name.parse().ok()).collect();
         self.with_volume_sizes(|sizes| sizes.retain(|id, _| ids.contains(id)));
         for id in &ids {

@@ -150,7 +150,7 @@ pub(super) async fn record_directories(
     rows: &[(String, Row)],
 ) -> Result<(), MachineError> {
     let store = &shared.config.store;
-    let listing = files::list(&shared.volumes).await.map_err(|error| {
+    let listing = files::list(&shared.data_dir, &shared.volumes).await.map_err(|error| {
         MachineError::Unavailable(format!("{} can't be read: {error}", shared.volumes.display()))
     })?;
     let mut used = BTreeSet::from_iter(listing.finished);

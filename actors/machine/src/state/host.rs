@@ -6,6 +6,7 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use folder_tree::Anchor;
 use skein_clock as clock;
 use skein_cluster::LocalPublisher;
 use skein_cluster::metrics::Families;
@@ -34,6 +35,7 @@ pub(crate) struct MachineHost {
     pub(crate) config: MachinesConfig,
     pub(crate) spawner: Spawner,
     pub(crate) table: Arc<MachineTable>,
+    pub(crate) data_dir: Arc<Anchor>,
     /// The directory with the sockets by which a restarted node takes its Machines over.
     pub(crate) adopt_dir: PathBuf,
     /// The directories of volumes, by their ids.
@@ -67,6 +69,7 @@ impl MachineHost {
             // Only the node's own user may open the sockets.
             DirBuilder::new().recursive(true).mode(0o700).create(&adopt_dir)?;
         }
+        let data_dir = Arc::new(Anchor::new(&config.data_dir));
         Ok(Self {
             spawner: Spawner::new(&config.exe, config.cgroups.clone())?,
             table: Arc::new(MachineTable::new(publisher)),
@@ -78,7 +81,8 @@ impl MachineHost {
             update_locks: Locks::default(),
             command_locks: Locks::default(),
             volume_sizes: Default::default(),
-            log_files: LogFiles::new(config.data_dir.join("logs")),
+            log_files: LogFiles::new(Arc::clone(&data_dir), config.data_dir.join("logs")),
+            data_dir,
             mounted: MountedVolumes::default(),
             faults: FaultTable::default(),
             usage: Arc::default(),

@@ -2,10 +2,11 @@
 
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 use std::{fs, io};
 
-use folder_tree::{Usage, unfinished_name};
+use folder_tree::{Anchor, Usage, unfinished_name};
 use skein_clock as clock;
 use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
@@ -113,11 +114,12 @@ pub(crate) struct Listing {
 }
 
 /// Lists the directory of all volumes or of all snapshots, which need not exist.
-pub(crate) async fn list(parent: &Path) -> io::Result<Listing> {
+pub(crate) async fn list(data_dir: &Arc<Anchor>, parent: &Path) -> io::Result<Listing> {
+    let data_dir = Arc::clone(data_dir);
     let parent = parent.to_owned();
     blocking(move || {
         let mut listing = Listing::default();
-        let entries = match fs::read_dir(&parent) {
+        let entries = match data_dir.read_dir(&parent) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(listing),
             entries => entries?,
         };

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use folder_tree::Anchor;
 use skein_events::{Entry, Journal};
 
 const NAME: &str = "events.jsonl";
@@ -18,6 +19,7 @@ const SLACK_BYTES: usize = 1 << 20;
 #[derive(Debug)]
 pub(super) struct EventFile {
     directory: PathBuf,
+    anchor: Anchor,
     /// `None` after a start and after a failure, when the end of the file is unknown. Locked while the file is written.
     written: Mutex<Option<Written>>,
 }
@@ -51,12 +53,20 @@ impl EventFile {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => tracing::warn!(%error, "the events of earlier runs can't be read"),
         }
-        (Self { directory: directory.to_owned(), written: Mutex::default() }, journal)
+        (
+            Self {
+                directory: directory.to_owned(),
+                anchor: Anchor::new(directory),
+                written: Mutex::default(),
+            },
+            journal,
+        )
     }
 
     /// `after` returns the entries of the journal above a number. Blocks.
     pub(super) fn save(&self, after: impl Fn(u64) -> Vec<Arc<Entry>>) -> io::Result<()> {
         let mut written = self.written.lock().unwrap_or_else(PoisonError::into_inner);
+        self.anchor.check()?;
         folder_tree::Disk::at(&self.directory)?.check_room(0)?;
         let path = self.directory.join(NAME);
         if let Some(Written { last_number, room }) = written.take() {

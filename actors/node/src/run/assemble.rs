@@ -112,6 +112,7 @@ pub(super) async fn assemble(
     ]);
     let backups = Backups::new(BackupsConfig {
         node: number,
+        data_dir: Arc::clone(&prepared.anchor),
         directory: data_dir.join("archives"),
         keys_directory: data_dir.join("repositories"),
         data_key: identity.data_key().clone(),

@@ -2,8 +2,10 @@
 
 use std::net::SocketAddr;
 use std::process::Stdio;
+use std::sync::Arc;
 use std::time::Duration;
 
+use folder_tree::Anchor;
 use ractor::ActorRef;
 use skein_machine::Machines;
 use skein_model::NodeName;
@@ -19,6 +21,8 @@ use crate::{local_tasks, own_address};
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long systemd may take to tell whether the server shuts down.
 const SYSTEMD_TIMEOUT: Duration = Duration::from_secs(5);
+/// How often the node checks that it still has its data directory.
+const DATA_DIR_INTERVAL: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ShutdownCause {
@@ -31,6 +35,8 @@ pub(super) enum ShutdownCause {
     /// Another process with this node's identity has taken its place. It answers at this address.
     Replaced(SocketAddr),
     Removed,
+    /// The path of the data directory leads to another directory than at the start, or to none.
+    DataDirChanged,
     /// A supervised task kept failing, so the supervisor has ended with all its tasks.
     Failed,
 }
@@ -58,6 +64,7 @@ impl ShutdownCause {
                 Self::Replaced(address)
             }
             () = node.until_removed() => Self::Removed,
+            () = until_replaced(&node.data_dir) => Self::DataDirChanged,
             _ = root.wait(None) => Self::Failed,
         };
         if cause == Self::Restart && (config.adopt_grace().is_zero() || is_server_shutting_down().await) {
@@ -78,6 +85,11 @@ impl ShutdownCause {
                  with an empty directory and `--join`"
             ),
             Self::Removed => Err(Removed(name.clone()).into()),
+            Self::DataDirChanged => anyhow::bail!(
+                "{} is no longer the directory with which the node {name} has started: a disk was mounted or unmounted \
+                 there, or it was moved or removed. Start the node again",
+                node.config.data_dir.display()
+            ),
             Self::Failed => anyhow::bail!(
                 "a task of the node {name} failed repeatedly; the node's log names the task and the error"
             ),
@@ -91,7 +103,22 @@ impl ShutdownCause {
             Self::Interrupted => "interrupted, or its launcher is gone",
             Self::Replaced(_) => "another process runs with its identity",
             Self::Removed => "the cluster removed it",
+            Self::DataDirChanged => "its data directory was replaced",
             Self::Failed => "one of its tasks failed repeatedly",
+        }
+    }
+}
+
+async fn until_replaced(data_dir: &Arc<Anchor>) {
+    loop {
+        tokio::time::sleep(DATA_DIR_INTERVAL).await;
+        let data_dir = Arc::clone(data_dir);
+        let checking = tokio::task::spawn_blocking(move || data_dir.is_replaced());
+        match checking.await.unwrap_or_else(|error| Err(error.into())) {
+            Ok(true) => return,
+            Ok(false) => {}
+            // A node with a failing disk still serves.
+            Err(error) => tracing::debug!(%error, "the data directory can't be checked"),
         }
     }
 }
@@ -188,7 +215,13 @@ pub(super) async fn stop(
     node.edge.shutdown(close_timeout).await;
     // Otherwise the Machines keep running, and a node that restarts within the grace period takes them over.
     if config.adopt_grace().is_zero()
-        || matches!(cause, ShutdownCause::Quit | ShutdownCause::Replaced(_) | ShutdownCause::Removed)
+        || matches!(
+            cause,
+            ShutdownCause::Quit
+                | ShutdownCause::Replaced(_)
+                | ShutdownCause::Removed
+                | ShutdownCause::DataDirChanged
+        )
     {
         node.machines.shutdown(Machines::LONGEST_STOP).await;
     }
