@@ -128,7 +128,7 @@ impl RunArgs {
     /// When the file can't be used, or the arguments are inconsistent.
     pub(crate) fn node_config(self) -> anyhow::Result<NodeConfig> {
         if let Some(file) = &self.config {
-            return Ok(NodeConfig::load(file)?.hiding_own_files(file));
+            return Ok(NodeConfig::load(file)?.with_file(file));
         }
         let region = self.region.ok_or_else(|| anyhow::anyhow!("name a region with --region"))?;
         // Built as TOML and parsed like a file, so that the same defaults apply.

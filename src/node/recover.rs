@@ -2,8 +2,9 @@
 
 use std::path::PathBuf;
 
+use anyhow::Context as _;
 use clap::Args;
-use skein_node::{NodeConfig, recover as offline};
+use skein_node::{FoundingRecord, NodeConfig, recover as offline};
 
 use crate::out::{self, Confirmed};
 
@@ -28,6 +29,9 @@ pub(crate) struct RecoverArgs {
     /// Only asks for a new operator's token instead, which the node writes to operator.token at its next start
     #[arg(long, group = "instead")]
     operator_token: bool,
+    /// Lets a server that has founded a cluster, and has lost its data directory, found another one instead
+    #[arg(long, group = "instead")]
+    found_anew: bool,
     #[command(flatten)]
     confirmed: Confirmed,
 }
@@ -45,6 +49,9 @@ pub(crate) async fn recover(args: RecoverArgs) -> anyhow::Result<()> {
             file.display()
         ));
         return Ok(());
+    }
+    if args.found_anew {
+        return found_anew(&FoundingRecord::new(&data_dir, args.config.as_deref())?, args.confirmed);
     }
     if args.machines {
         let lost = offline::LostMachines::inspect(&data_dir)?;
@@ -82,5 +89,19 @@ pub(crate) async fn recover(args: RecoverArgs) -> anyhow::Result<()> {
         "start {name} now; it leads the cluster store alone until there are three nodes again. The operator's token is in {}",
         token.display()
     ));
+    Ok(())
+}
+
+fn found_anew(record: &FoundingRecord, confirmed: Confirmed) -> anyhow::Result<()> {
+    let path = record.path().context("this server has no record of a cluster that it has founded")?;
+    let consequence = format!(
+        "{} is removed. With an empty data directory, the node then founds a new cluster, without the apps of the \
+         earlier one. If only its disk is missing, mount that instead.",
+        path.display()
+    );
+    if confirmed.confirm_irreversible(&consequence)? {
+        record.remove()?;
+        out::note("a node that is waiting goes on now; otherwise start the node");
+    }
     Ok(())
 }

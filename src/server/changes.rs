@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use skein_node::NodeConfig;
+use skein_node::{FoundingRecord, NodeConfig};
 
 use super::files::{PREVIOUS, entries, exchange_binaries, install_binary, remove, restore_binary, write};
 use super::protocol::{ACME_ROOT, BINARY, CONFIG, DATA_DIR, LOG, MACHINES_UNIT, UNIT};
@@ -25,6 +25,13 @@ fn data_dir() -> anyhow::Result<PathBuf> {
 
 pub(super) async fn install(config: &str, acme_root: Option<&str>) -> anyhow::Result<()> {
     let data_dir = Path::new(DATA_DIR);
+    let founding = FoundingRecord::new(data_dir, Some(Path::new(CONFIG)))?;
+    if super::config::parse(config)?.bootstrap
+        && let Some(obstacle) = founding.obstacle()?
+    {
+        anyhow::bail!("{obstacle} there, and repeat this command");
+    }
+    let had_founded = founding.path().is_some();
     let existed = data_dir.exists();
     let before = entries(data_dir)?;
     install_binary()?;
@@ -40,6 +47,9 @@ pub(super) async fn install(config: &str, acme_root: Option<&str>) -> anyhow::Re
         release_ports(data_dir)?;
         Units::none().install()?;
         entries(data_dir)?.iter().filter(|entry| !before.contains(entry)).try_for_each(remove)?;
+        if !had_founded {
+            founding.remove()?;
+        }
         [CONFIG, ACME_ROOT].into_iter().chain((!existed).then_some(DATA_DIR)).try_for_each(remove)?;
         restore_binary()
     };

@@ -5,7 +5,8 @@ use std::fs;
 use std::path::Path;
 
 use crate::support::cluster::TestEnvironment;
-use crate::support::node::{Node, refused};
+use crate::support::node::{self, Node, refused};
+use crate::support::process::ChildGuard;
 
 /// The ways in which a file can be damaged.
 #[derive(Debug, Clone, Copy)]
@@ -158,4 +159,62 @@ fn second_node_in_a_data_directory_is_not_advised_to_give_up_the_machines() {
         "{output}"
     );
     running.stop();
+}
+
+fn wait_for_log(directory: &Path, text: &str) {
+    crate::support::eventually(text, crate::support::TIMEOUT, || {
+        let log = fs::read_to_string(directory.join("node.log")).unwrap();
+        if log.contains(text) { Ok(()) } else { Err(log) }
+    });
+}
+
+/// Moves the data directory of a stopped node away, as if its disk were not mounted, and starts the node.
+fn start_without_disk(environment: &TestEnvironment, directory: &Path) -> ChildGuard {
+    fs::remove_file(directory.join("data/bound.json")).unwrap();
+    fs::rename(directory.join("data"), directory.join("disk")).unwrap();
+    fs::create_dir(directory.join("data")).unwrap();
+    let process = node::spawn(environment, directory, "iad", BOOTSTRAP_LINE);
+    wait_for_log(directory, "skein node recover --found-anew --config");
+    assert_eq!(fs::read_dir(directory.join("data")).unwrap().count(), 0, "it writes nothing while it waits");
+    process
+}
+
+#[test]
+fn founder_waits_for_its_data_directory_also_if_an_earlier_version_has_founded_the_cluster() {
+    let environment = TestEnvironment::new();
+    let directory = stopped_node(&environment);
+    fs::remove_file(directory.join("node.toml.founded")).unwrap();
+    Node::start(&environment, &directory, BOOTSTRAP_LINE).stop();
+
+    let process = start_without_disk(&environment, &directory);
+    fs::rename(directory.join("disk"), directory.join("data")).unwrap();
+    let node = Node::when_serving(process, &directory);
+    node.call(&node.operator, "GET", "/v1/apps/kept").expect_success();
+}
+
+#[test]
+fn founder_founds_anew_only_on_request_and_then_refuses_its_earlier_data() {
+    let environment = TestEnvironment::new();
+    let directory = stopped_node(&environment);
+    let process = start_without_disk(&environment, &directory);
+    let config = directory.join("node.toml");
+    let found_anew = ["node", "recover", "--found-anew", "--config", config.to_str().unwrap(), "--yes"];
+    assert!(environment.run(&found_anew[..5]).refused().contains("--yes"));
+    environment.run(&found_anew).expect_success();
+    let node = Node::when_serving(process, &directory);
+    assert_eq!(node.call(&node.operator, "GET", "/v1/apps/kept").reply().status, 404);
+
+    // The disk comes back while the new cluster runs.
+    let unknown = directory.join("disk/logs/00000000000001");
+    fs::create_dir_all(directory.join("disk/logs")).unwrap();
+    fs::write(&unknown, "of a Machine that the new cluster does not have").unwrap();
+    let events = fs::read(directory.join("disk/events.jsonl")).unwrap();
+    fs::rename(directory.join("data"), directory.join("empty")).unwrap();
+    fs::rename(directory.join("disk"), directory.join("data")).unwrap();
+    wait_for_log(&directory, "is no longer the directory with which the node iad-1 has started");
+    assert!(directory.join("data/logs/00000000000001").exists());
+    assert_eq!(fs::read(directory.join("data/events.jsonl")).unwrap(), events);
+
+    let _waiting = node::spawn(&environment, &directory, "iad", BOOTSTRAP_LINE);
+    wait_for_log(&directory, "belongs to another cluster");
 }

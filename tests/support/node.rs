@@ -31,6 +31,22 @@ pub(crate) fn refused(environment: &TestEnvironment, directory: &Path, extra_con
     run(environment.command().args(["node", "run", "--config"]).arg(config), TIMEOUT).refused()
 }
 
+/// Starts a node without waiting for it. Its log is `node.log` in `directory`.
+pub(crate) fn spawn(
+    environment: &TestEnvironment,
+    directory: &Path,
+    region: &str,
+    extra_config: &str,
+) -> ChildGuard {
+    let config = write_config(directory, region, extra_config);
+    let log = fs::File::create(directory.join("node.log")).expect("make the log");
+    let mut node = environment.command();
+    node.args(["node", "run", "--config"]).arg(&config);
+    ChildGuard::start(
+        node.stdin(Stdio::null()).stdout(log.try_clone().expect("a second descriptor")).stderr(log),
+    )
+}
+
 /// A running node with its own data directory.
 pub(crate) struct Node {
     process: ChildGuard,
@@ -54,17 +70,16 @@ impl Node {
         region: &str,
         extra_config: &str,
     ) -> Self {
-        let config = write_config(directory, region, extra_config);
+        // This file holds the addresses of the node's previous run. It does not exist before the first run.
+        let _removed = fs::remove_file(directory.join("data/bound.json"));
+        Self::when_serving(spawn(environment, directory, region, extra_config), directory)
+    }
+
+    /// Waits for a node of [`spawn`].
+    #[track_caller]
+    pub(crate) fn when_serving(process: ChildGuard, directory: &Path) -> Self {
         let data = directory.join("data");
         let bound = data.join("bound.json");
-        // This file holds the addresses of the node's previous run. It does not exist before the first run.
-        let _removed = fs::remove_file(&bound);
-        let log = fs::File::create(directory.join("node.log")).expect("make the log");
-        let mut node = environment.command();
-        node.args(["node", "run", "--config"]).arg(&config);
-        let process = ChildGuard::start(
-            node.stdin(Stdio::null()).stdout(log.try_clone().expect("a second descriptor")).stderr(log),
-        );
         let api = eventually("the node serves", TIMEOUT, || {
             let log = || fs::read_to_string(directory.join("node.log")).unwrap_or_default();
             let bound: Value = fs::read(&bound)

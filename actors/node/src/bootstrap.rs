@@ -52,6 +52,11 @@ pub(super) fn remove_marker(data_dir: &Path) -> anyhow::Result<()> {
     }
 }
 
+/// The name of one of the stores that can't be recreated, if the directory has one.
+pub(super) fn find_store(data_dir: &Path) -> Option<&'static str> {
+    [CLUSTER_STORE, MACHINES].into_iter().find(|store| database::exists(&data_dir.join(store)))
+}
+
 /// Loads the node's identity, or founds or joins a cluster to get one.
 pub(super) async fn obtain_identity(
     config: &NodeConfig,
@@ -62,9 +67,7 @@ pub(super) async fn obtain_identity(
     if let Some(identity) = Identity::load(data_dir)? {
         return Ok(FoundIdentity { identity, fresh: unfinished.exists() });
     }
-    if let Some(store) =
-        [CLUSTER_STORE, MACHINES].into_iter().find(|store| database::exists(&data_dir.join(store)))
-    {
+    if let Some(store) = find_store(data_dir) {
         anyhow::bail!(
             "{dir} has a node's {store}, but the node's identity is gone; put the files `identity` and `node.key` back, or \
              run `skein node remove NODE` at another node and then give this node an empty `data_dir` and a new token",

@@ -43,6 +43,9 @@ pub enum Latency {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct NodeConfig {
+    /// The file from which a node that is about to run has read this configuration.
+    #[serde(skip)]
+    pub file: Option<PathBuf>,
     /// The node's name; derived from the region and a number when absent. Required with `bootstrap`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<NodeName>,
@@ -397,9 +400,10 @@ impl NodeConfig {
         Ok(config)
     }
 
-    /// Adds `file`, from which this configuration was read, and the files that it names to
+    /// Notes `file`, from which this configuration was read, and adds it and the files that it names to
     /// [`Self::hide_from_machines`]. The configuration contains the join token and the key of the ACME account.
-    pub fn hiding_own_files(mut self, file: &Path) -> Self {
+    pub fn with_file(mut self, file: &Path) -> Self {
+        self.file = Some(file.to_owned());
         // A link may be in a directory that Machines do not have, and `/dev/stdin` is no file at all.
         let files = [file].into_iter().chain(self.acme.root.as_deref());
         let files = files.filter_map(|file| file.canonicalize().ok()).filter(|file| file.is_file());

@@ -42,6 +42,7 @@ use self::sockets::Sockets;
 use super::api_calls::ApiCalls;
 use super::config::NodeConfig;
 use super::events::Events;
+use super::founding::FoundingRecord;
 use super::handle::NodeHandle;
 use super::keeper::Keeper;
 use super::{bootstrap, cores, files};
@@ -74,6 +75,10 @@ impl Node {
     /// When the node can't start. The message names the cause and what to do next.
     pub async fn start(config: NodeConfig, build: &Build) -> anyhow::Result<Self> {
         let raised = descriptors::raise_limit();
+        let founding = FoundingRecord::of(&config)?;
+        if let Some(founding) = &founding {
+            founding.wait_for_data().await?;
+        }
         let prepared = Prepared::new(config)?;
         let sockets = Sockets::bind(&prepared.config, prepared.last_ports, &prepared.sockets)?;
         let mut ports = sockets.ports()?;
@@ -83,6 +88,13 @@ impl Node {
         let telemetry = prepared.start_telemetry(&found)?;
         if let Err(error) = raised {
             tracing::warn!(%error, "the limit of open files can't be raised");
+        }
+        if let Some(Err(error)) = founding.map(|founding| founding.write(&found.identity)) {
+            tracing::warn!(
+                error = format!("{error:#}"),
+                "it can't be recorded that this server has founded a cluster; remove `bootstrap` from the configuration, \
+                 or the node founds another one whenever it finds `data_dir` empty"
+            );
         }
         let store = prepared.open_machines(found.fresh)?;
         let Sockets { api, api_tls, backhaul, dns, wireguard, socks } = sockets;
