@@ -91,6 +91,12 @@ pub(crate) async fn run(args: UpArgs, ctx: &Ctx, interpreter: Interpreter) -> an
     let state_root = ctx.state_root()?;
     let dir = Home::new(&state_root).cluster(&ctx.testbed_name(name)?);
     let order = if is_daemon { Order::read()? } else { Order { options, command, ends_with_parent: false } };
+    if !is_daemon {
+        let name = dir.name();
+        dir.keep_if_detached().with_context(|| {
+            format!("read what the cluster {name} has left; `skein down --name {name}` deletes it")
+        })?;
+    }
     let plan = Plan::new(&order, &dir)?;
     if !is_daemon && dir.holder().is_some() && dir.unready_mark().exists() {
         return complete(&order, &plan, &dir, ctx).await;
@@ -106,9 +112,22 @@ pub(crate) async fn run(args: UpArgs, ctx: &Ctx, interpreter: Interpreter) -> an
             Started::Interrupted(end) => Ok(end.into()),
         };
     }
+    if !is_daemon && !plan.resumes && dir.holder().is_none() {
+        dir.remove_daemon_log().context("remove the log of an earlier cluster")?;
+    }
+    let is_detached = is_daemon && !order.ends_with_parent;
     let reporter = if is_daemon { daemon::reporter(&order)? } else { Reporter::terminal(ctx.json) };
     prepare_process()?;
-    let up = Up { order, plan, dir, state_root, environment: ctx.environment.clone(), reporter, interpreter };
+    let up = Up {
+        order,
+        plan,
+        is_detached,
+        dir,
+        state_root,
+        environment: ctx.environment.clone(),
+        reporter,
+        interpreter,
+    };
     let result = up.run().await;
     if let Err(error) = &result {
         up.reporter.failed(error);
@@ -135,6 +154,8 @@ async fn complete(order: &Order, plan: &Plan, dir: &ClusterDir, ctx: &Ctx) -> an
 struct Up {
     order: Order,
     plan: Plan,
+    /// Whether only `skein down` deletes the testbed once it has been ready.
+    is_detached: bool,
     dir: ClusterDir,
     state_root: PathBuf,
     environment: Environment,
@@ -235,6 +256,9 @@ impl Up {
         let ready = async {
             let deployed = self.deploy(testbed).await;
             testbed.begin_distances().await?;
+            if self.is_detached {
+                self.dir.keep(&testbed.describe()).context("mark the cluster as kept")?;
+            }
             match deployed {
                 Ok(app) => {
                     report::ready(&self.reporter, &testbed.describe(), app.as_ref()).await.map(|()| app)

@@ -77,7 +77,7 @@ pub async fn stop(dir: &ClusterDir) -> Result<bool, TestbedError> {
     let description = dir.read_description().map_err(failed())?;
     match &description {
         _ if dir.is_kept() => {}
-        Some(cluster) => dir.keep(cluster.nodes.iter().map(|node| node.name.clone())).map_err(failed())?,
+        Some(cluster) => dir.keep(cluster).map_err(failed())?,
         None => return Ok(false),
     }
     if let Some(pid) = dir.holder() {

@@ -126,8 +126,27 @@ impl ClusterDir {
         self.kept_mark().exists()
     }
 
-    pub(crate) fn keep(&self, nodes: impl Iterator<Item = NodeName>) -> io::Result<()> {
-        replace(&self.kept_mark(), nodes.map(|name| format!("{name}\n")).collect::<String>().as_bytes())
+    /// Marks the testbed as kept, unless it is.
+    pub fn keep(&self, cluster: &ClusterJson) -> io::Result<()> {
+        if self.is_kept() {
+            return Ok(());
+        }
+        let names: String = cluster.nodes.iter().map(|node| format!("{}\n", node.name)).collect();
+        replace(&self.kept_mark(), names.as_bytes())
+    }
+
+    /// Marks a testbed as kept that an earlier version has run in the background, and whose daemon was killed. Only such
+    /// a daemon has a log.
+    pub fn keep_if_detached(&self) -> io::Result<()> {
+        if self.is_kept() || self.holder().is_some() || !self.daemon_log().exists() {
+            return Ok(());
+        }
+        self.read_description()?.map_or(Ok(()), |cluster| self.keep(&cluster))
+    }
+
+    /// Removes the log of an earlier daemon, so that a testbed in the foreground is not taken for a detached one.
+    pub fn remove_daemon_log(&self) -> io::Result<()> {
+        ignore_not_found(fs::remove_file(self.daemon_log()))
     }
 
     pub(crate) fn forget(&self) -> io::Result<()> {
@@ -265,7 +284,7 @@ impl ClusterDir {
     /// Removes the directory. The lock file is removed last.
     pub fn remove(&self, held: Lock) -> io::Result<()> {
         self.clear(&held)?;
-        ignore_not_found(fs::remove_file(self.daemon_log()))?;
+        self.remove_daemon_log()?;
         ignore_not_found(fs::remove_file(self.lock_path()))?;
         // Another `skein up` may already use the directory.
         match fs::remove_dir(&self.path) {
@@ -282,12 +301,14 @@ fn ignore_not_found(result: io::Result<()>) -> io::Result<()> {
     }
 }
 
-/// Replaces a file atomically. Only its owner can read it.
+/// Replaces a file atomically, and so that it survives a loss of power. Only its owner can read it.
 pub(crate) fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let temporary = path.with_extension("tmp");
     let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&temporary)?;
     file.write_all(bytes)?;
-    fs::rename(&temporary, path)
+    file.sync_all()?;
+    fs::rename(&temporary, path)?;
+    path.parent().map_or(Ok(()), |directory| File::open(directory)?.sync_all())
 }
 
 #[cfg(test)]

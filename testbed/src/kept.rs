@@ -1,4 +1,5 @@
-//! A testbed whose files outlast its processes, because `skein stop` has marked it.
+//! A testbed whose files outlast its processes, because it was started in the background or `skein stop` has
+//! marked it.
 //!
 //! The mark lists the nodes in their order. All else is read from their `node.toml`, which every version has written.
 

@@ -65,6 +65,29 @@ fn killing_the_launcher_stops_all_nodes_and_machines() {
 }
 
 #[test]
+fn detached_cluster_is_resumed_after_its_launcher_has_ended_in_any_way() {
+    let cluster = Cluster::up(&["--regions", "iad", "--no-demo"]);
+    let environment = &cluster.environment;
+    cluster.skein(&["apps", "create", "kept"]).expect_success();
+    let directory = cluster.data_dir("iad-1").join("../..");
+    // The last one is a cluster of an earlier version, which did not mark it.
+    for (name, has_mark) in [("TERM", true), ("KILL", true), ("KILL", false)] {
+        let launcher = std::fs::read_to_string(directory.join("lock")).unwrap().trim().parse().unwrap();
+        signal(launcher, name);
+        wait_until_ended(&[launcher]);
+        if !has_mark {
+            std::fs::remove_file(directory.join("kept")).unwrap();
+        }
+        let resumed = environment.up(environment.path(), &[], &[]);
+        assert!(resumed.stderr.contains("resuming the stopped cluster"), "{name}: {resumed:?}");
+        resumed.expect_success();
+        assert!(cluster.skein(&["apps", "list"]).expect_success().contains("kept"), "{name}");
+    }
+    environment.run(&["down", "--name", cluster.name()]).expect_success();
+    assert!(!directory.exists());
+}
+
+#[test]
 fn ctrl_c_stops_a_foreground_cluster_and_its_machines() {
     let environment = TestEnvironment::new();
     let mut command = environment.command();
