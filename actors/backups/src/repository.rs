@@ -2,6 +2,7 @@
 //! one directory, which is named after the volume. All functions block.
 
 mod backend;
+mod empty_tree;
 mod files;
 mod load;
 mod nodes;

@@ -26,6 +26,8 @@ pub(crate) struct Backend {
     cancel: CancellationToken,
     failure: OnceLock<BackupError>,
     drafts: Mutex<BTreeMap<Id, Bytes>>,
+    /// Files that are left out of listings.
+    hidden: OnceLock<Vec<Id>>,
     /// The one that was used last comes first.
     packs: Mutex<VecDeque<(Id, Bytes)>>,
 }
@@ -47,6 +49,7 @@ impl Backend {
             cancel,
             failure: OnceLock::new(),
             drafts: Mutex::default(),
+            hidden: OnceLock::new(),
             packs: Mutex::default(),
         }
     }
@@ -84,6 +87,15 @@ impl Backend {
         let draft =
             locked(&self.drafts).remove(snapshot).ok_or_else(|| BackupError::NotFound("snapshot".into()))?;
         self.explain(self.put(&name_of(FileType::Snapshot, snapshot), draft.into(), false))
+    }
+
+    pub(super) fn discard(&self, snapshot: &Id) {
+        locked(&self.drafts).remove(snapshot);
+    }
+
+    /// Leaves these files out of all later listings. Only the first call has an effect.
+    pub(super) fn hide(&self, files: Vec<Id>) {
+        self.hidden.get_or_init(|| files);
     }
 
     pub(super) fn put(&self, name: &str, bytes: Vec<u8>, may_take_reserve: bool) -> RusticResult<()> {
@@ -150,6 +162,7 @@ impl ReadBackend for Backend {
         let files = self.call(kind.dirname(), |files, path| async move { files.list(&path).await })?;
         let mut found: Vec<_> =
             files.iter().filter_map(|(name, size)| Some((name.parse().ok()?, *size as u32))).collect();
+        found.retain(|(id, _)| self.hidden.get().is_none_or(|hidden| !hidden.contains(id)));
         if kind == FileType::Snapshot {
             found.extend(locked(&self.drafts).iter().map(|(id, draft)| (*id, draft.len() as u32)));
         }

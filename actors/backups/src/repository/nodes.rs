@@ -19,7 +19,8 @@ fn timestamp(time: Nanoseconds) -> Option<Timestamp> {
     Timestamp::from_nanosecond(time.clamp(EARLIEST, LATEST)).ok()
 }
 
-pub(super) fn node_of(item: &Item) -> Node {
+/// With the `salt`, an app can't write a file that has the bytes of a tree.
+pub(super) fn node_of(item: &Item, salt: u64) -> Node {
     let Properties { uid, gid, mode, modified, ref attributes, .. } = item.properties;
     let (kind, kind_bits) = match item.kind() {
         FileType::RegularFile => (NodeType::File, 0),
@@ -54,8 +55,8 @@ pub(super) fn node_of(item: &Item) -> Node {
         uid: Some(uid),
         gid: Some(gid),
         inode: item.id.inode,
-        // Only hard links need it, and it can change with each boot.
-        device_id: if links > 1 { item.id.device } else { 0 },
+        // Only hard links need the device, which can change with each boot.
+        device_id: salt ^ if links > 1 { item.id.device } else { 0 },
         size: if is_file { item.stamp.size } else { 0 },
         links,
         extended_attributes: attributes.iter().map(attribute).collect(),

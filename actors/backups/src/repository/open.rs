@@ -12,8 +12,10 @@ use rustic_core::{
     ConfigOptions, Credentials, DataId, FileType, Id, IndexedFullStatus, KeyOptions, LimitOption, OpenStatus,
     PruneOptions, ReadBackend as _, RepositoryBackends, RepositoryOptions, RusticResult, TreeId,
 };
+use skein_cluster::identity::sha256;
 
 use super::backend::Backend;
+use super::empty_tree;
 use super::nodes::item_of;
 use crate::cipher::Seal;
 use crate::error::BackupError;
@@ -70,6 +72,12 @@ impl Repository {
         Ok(Self { inner: self.backend.explain(self.inner.drop_index().to_indexed())?, backend: self.backend })
     }
 
+    /// A number that is the same for all snapshots, and that no app knows.
+    pub(super) fn salt(&self) -> u64 {
+        let hash = sha256(self.inner.config().id.to_hex().as_bytes());
+        u64::from_le_bytes(std::array::from_fn(|index| hash[index]))
+    }
+
     /// Checks that the store has each pack of the index, in its whole length.
     pub(super) fn check_packs(&self) -> Result<(), BackupError> {
         let sizes = BTreeMap::from_iter(self.backend.explain(self.backend.list_with_size(FileType::Pack))?);
@@ -82,7 +90,7 @@ impl Repository {
         Ok(())
     }
 
-    /// If a file has the very bytes of a tree, `rustic_core` may store them as only one of the two kinds.
+    /// If a file had the very bytes of a tree, earlier versions stored them as only one of the two kinds.
     pub(super) fn locate(&self, blob: Id) -> Result<Located, BackupError> {
         let as_data = self.inner.get_index_entry(&DataId::from(blob)).map(|entry| (BlobType::Data, entry));
         let found =
@@ -149,7 +157,15 @@ pub(crate) fn prune(backend: &Backend, key: &Credentials) -> Result<(), BackupEr
         let backend = Arc::new(backend.renewed());
         let repository = unlock(&backend, key)?;
         let options = PruneOptions::default().instant_delete(true).fast_repack(true).max_repack(max_repack);
-        backend.explain(repository.prune_plan(&options).and_then(|plan| repository.prune(&options, plan)))
+        backend.hide(backend.explain(empty_tree::reserved_files(&repository))?);
+        let mut plan = repository.prune_plan(&options);
+        if plan.is_err()
+            && backend.check().is_ok()
+            && Repository::open(backend.renewed(), key)?.add_empty_tree()?
+        {
+            plan = repository.prune_plan(&options);
+        }
+        backend.explain(plan.and_then(|plan| repository.prune(&options, plan)))
     };
     prune(LimitOption::Unlimited).or_else(|error| {
         tracing::warn!(%error, "packs can't be written anew, so only those without any use are removed");

@@ -53,6 +53,7 @@ impl Saving {
         parent: Option<Id>,
     ) -> Result<Self, BackupError> {
         repository.check_packs()?;
+        let repository = repository.with_empty_tree_as_data()?;
         let snapshots = repository.backend.explain(repository.backend.list(FileType::Snapshot))?;
         Self::after(repository, volume, parent.filter(|parent| snapshots.contains(parent)))
     }
@@ -145,7 +146,7 @@ impl Saving {
         let parents = ParentOptions::default().force(parents.is_empty()).parents(parents).ignore_inode(true);
         let options = BackupOptions::default().no_scan(true).parent_opts(parents);
         let root = Path::new("/").join(self.volume.file_name().unwrap_or_default());
-        let (mut feed, source) = source::channel(Arc::clone(backend));
+        let (mut feed, source) = source::channel(Arc::clone(backend), self.repository.salt());
         std::thread::scope(|scope| {
             let listing = scope.spawn(move || list(&mut feed).map(|()| feed.end()));
             let archived = inner.archive(&options, &source, snapshot, &[root]);

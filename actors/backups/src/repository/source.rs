@@ -29,6 +29,7 @@ pub(super) struct Source(Mutex<Option<Receiver<Entry>>>);
 pub(super) struct Feed {
     entries: SyncSender<Entry>,
     backend: Arc<Backend>,
+    salt: u64,
     tally: FileCounts,
     apparent_bytes: u64,
 }
@@ -39,10 +40,10 @@ pub(super) struct FileCounts {
     unread: Arc<AtomicU64>,
 }
 
-pub(super) fn channel(backend: Arc<Backend>) -> (Feed, Source) {
+pub(super) fn channel(backend: Arc<Backend>, salt: u64) -> (Feed, Source) {
     let (entries, receiver) = sync_channel(WAITING_ENTRIES);
     (
-        Feed { entries, backend, tally: FileCounts::default(), apparent_bytes: 0 },
+        Feed { entries, backend, salt, tally: FileCounts::default(), apparent_bytes: 0 },
         Source(Mutex::new(Some(receiver))),
     )
 }
@@ -60,7 +61,7 @@ impl Feed {
             content: Content { file: file.take(item.stamp.size), backend: Arc::clone(&self.backend) },
             count: Arc::clone(&self.tally.unread),
         });
-        let entry = ReadSourceEntry { path: Path::new("/").join(path), node: node_of(item), open };
+        let entry = ReadSourceEntry { path: Path::new("/").join(path), node: node_of(item, self.salt), open };
         self.entries.send(Ok(entry)).map_err(|_| io::ErrorKind::BrokenPipe.into())
     }
 

@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use folder_tree::{IdShift, Item, Paths, Scanner, open_content};
+use rustic_core::repofile::SnapshotFile;
 use rustic_core::{Credentials, Id};
 use skein_cluster::identity::sha256;
 use tokio::runtime::Runtime;
@@ -255,4 +256,57 @@ fn huge_hole_is_refused_without_reading_it() {
     File::create(fixture.volume.join("hole")).unwrap().set_len(1 << 40).unwrap();
     let error = fixture.save(None).unwrap_err().to_string();
     assert!(error.contains("256 GiB in holes"), "{error}");
+}
+
+/// Checks what `restic check` does: that each blob of a snapshot is in the index as the kind that it is used as.
+fn assert_kinds(fixture: &Fixture, snapshot: Id) {
+    let repository = fixture.open();
+    let snapshot: SnapshotFile = repository.inner.get_file(&snapshot.into()).unwrap();
+    let mut trees = vec![snapshot.tree];
+    while let Some(tree) = trees.pop() {
+        for node in repository.inner.get_tree(&tree).unwrap().nodes {
+            assert_ne!(node.meta.device_id, 0, "each tree with an entry has the salt");
+            for blob in node.content.iter().flatten() {
+                repository.inner.get_index_entry(blob).unwrap();
+            }
+            trees.extend(node.subtree);
+        }
+    }
+}
+
+#[test]
+fn file_with_the_bytes_of_the_empty_tree_spoils_no_backup_and_no_pruning() {
+    let fixture = Fixture::new();
+    let file = fixture.volume.join("a-graph.json");
+    let directory = fixture.volume.join("uploads");
+    let mut parent = None;
+    for (has_file, has_directory) in
+        [(true, false), (true, true), (false, true), (false, false), (true, true)]
+    {
+        folder_tree::remove(&file).unwrap();
+        folder_tree::remove(&directory).unwrap();
+        if has_file {
+            fs::write(&file, empty_tree::EMPTY_TREE).unwrap();
+        }
+        if has_directory {
+            fs::create_dir(&directory).unwrap();
+        }
+        // The pack with the file is complete before the directory is reached.
+        fixture.write_random("large", if has_file && has_directory { 12 << 20 } else { 1 });
+
+        let saved = fixture.save(parent).unwrap();
+        forget(
+            fixture.backend.renewed(),
+            &fixture.key,
+            &[saved].into(),
+            &parent.into_iter().collect(),
+            Duration::ZERO,
+        )
+        .unwrap();
+        prune(&fixture.backend, &fixture.key).unwrap();
+
+        assert_kinds(&fixture, saved);
+        assert_eq!(state(&fixture.restore(saved).unwrap()), state(&fixture.volume));
+        parent = Some(saved);
+    }
 }
