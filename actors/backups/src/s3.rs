@@ -1,23 +1,25 @@
 //! Connects `object_store` to a bucket, with the HTTP client and the cryptography that the rest of Skein uses.
 
+mod address;
+mod signer;
+
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
-use async_trait::async_trait;
 use futures_util::stream;
 use http::StatusCode;
 use http_body_util::{BodyExt as _, StreamBody};
-use object_store::aws::{AmazonS3, AmazonS3Builder};
-use object_store::client::{
-    HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpResponseBody,
-    HttpService,
-};
-use object_store::{ClientOptions, RetryConfig};
+use object_store::RetryConfig;
+use object_store::aws::{AmazonS3, AmazonS3Builder, AwsCredential};
+use object_store::client::{HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpResponseBody};
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use skein_api_types::backups::BackupStore;
 use skein_http::{Body, Proxies};
 use tokio::time::timeout;
 
+use self::address::{Bucket, is_word};
+use self::signer::Signer;
 use crate::error::BackupError;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -33,32 +35,28 @@ const FIRST_CONNECTIONS: u32 = 4;
 pub(crate) enum RetryLimit {
     /// A person waits for a short answer.
     Seconds,
-    /// Stores answer `503 SlowDown` for minutes by design. The signature of a request is valid for 15.
+    /// Stores answer `503 SlowDown` for minutes by design.
     Minutes,
 }
 
-pub(crate) fn bucket(store: &BackupStore, name: &str, patience: RetryLimit) -> Result<AmazonS3, BackupError> {
+/// `keeps_versions` is set when the bucket answers that it has only hidden an object that was to be deleted.
+pub(crate) fn bucket(
+    store: &BackupStore,
+    (name, prefix): (&str, &str),
+    patience: RetryLimit,
+    keeps_versions: Arc<AtomicBool>,
+) -> Result<AmazonS3, BackupError> {
     let unusable = |reason: &str| BackupError::unusable(store, reason);
-    // Without credentials, the library would ask the metadata service of the server.
     let (Some(id), Some(secret)) = (&store.access_key_id, &store.secret_access_key) else {
         return Err(unusable("it needs credentials: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"));
     };
-    let region = store.region.as_deref().unwrap_or("us-east-1");
     // The library panics at strings that can't be part of a header or a URL.
-    let is_word = |text: &str, others: &str| {
-        !text.is_empty() && text.chars().all(|c| c.is_ascii_alphanumeric() || others.contains(c))
-    };
-    if !is_word(id, "-_.:+=@/") || !is_word(region, "-_") || !is_word(name, "-_.") {
+    let is_region_valid = store.region.as_ref().is_none_or(|region| is_word(region, "-_"));
+    if !is_word(id, "-_.:+=@/") || !is_region_valid || !is_word(name, "-_.") {
         return Err(unusable(
             "the bucket, the region or the id of the access key is empty or has a wrong character",
         ));
     }
-    let retry_timeout = Duration::from_secs(match patience {
-        RetryLimit::Seconds => 10,
-        RetryLimit::Minutes => 600,
-    });
-    let retry = RetryConfig { max_retries: usize::MAX, retry_timeout, ..RetryConfig::default() };
-    let mut builder = AmazonS3Builder::new().with_bucket_name(name).with_region(region).with_retry(retry);
     if let Some(endpoint) = &store.endpoint {
         let host = ["https://", "http://"].iter().find_map(|scheme| endpoint.strip_prefix(scheme));
         if !host.is_some_and(|host| is_word(host, "-_.:/[]")) || endpoint.parse::<http::Uri>().is_err() {
@@ -66,17 +64,40 @@ pub(crate) fn bucket(store: &BackupStore, name: &str, patience: RetryLimit) -> R
                 "its endpoint is a URL such as https://s3.example.net, unlike {endpoint:?}"
             )));
         }
-        builder = builder.with_endpoint(endpoint.trim_end_matches('/')).with_allow_http(true);
     }
-    if let Some(token) = &store.session_token {
-        if !token.bytes().all(|byte| byte.is_ascii_graphic()) {
-            return Err(unusable("its session token has a wrong character"));
-        }
-        builder = builder.with_token(token);
+    if store.session_token.as_ref().is_some_and(|token| !token.bytes().all(|byte| byte.is_ascii_graphic())) {
+        return Err(unusable("its session token has a wrong character"));
     }
-    let builder =
-        builder.with_access_key_id(id).with_secret_access_key(secret).with_http_connector(Http::new(store)?);
-    builder.build().map_err(|error| BackupError::unusable(store, error))
+    let endpoint = store.endpoint.as_ref().map(|endpoint| endpoint.trim_end_matches('/').to_owned());
+    let credential =
+        AwsCredential { key_id: id.clone(), secret_key: secret.clone(), token: store.session_token.clone() };
+    let directory = if prefix.is_empty() { String::new() } else { format!("{prefix}/") };
+    let signer = Signer {
+        http: Http::new(store)?,
+        bucket: Bucket { name: name.to_owned(), endpoint, region: store.region.clone() },
+        prefix: utf8_percent_encode(&directory, NON_ALPHANUMERIC).to_string(),
+        credential: Arc::new(credential),
+        address: Arc::default(),
+        keeps_versions,
+    };
+    let retry_timeout = Duration::from_secs(match patience {
+        RetryLimit::Seconds => 10,
+        RetryLimit::Minutes => 600,
+    });
+    AmazonS3Builder::new()
+        .with_bucket_name(name)
+        .with_endpoint(signer::PLACEHOLDER)
+        .with_virtual_hosted_style_request(true)
+        .with_skip_signature(true)
+        // Without credentials, the library would make a client for the metadata service of the server.
+        .with_access_key_id(id)
+        .with_secret_access_key(secret)
+        // Google Cloud Storage deletes only one object with each request.
+        .with_disable_bulk_delete(true)
+        .with_retry(RetryConfig { max_retries: usize::MAX, retry_timeout, ..RetryConfig::default() })
+        .with_http_connector(signer)
+        .build()
+        .map_err(|error| BackupError::unusable(store, error))
 }
 
 #[derive(Debug, Clone)]
@@ -106,17 +127,8 @@ impl Http {
             self.tolerated.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1));
         HttpError::new(if counted.is_ok() { HttpErrorKind::Request } else { HttpErrorKind::Unknown }, error)
     }
-}
 
-impl HttpConnector for Http {
-    fn connect(&self, _: &ClientOptions) -> object_store::Result<HttpClient> {
-        Ok(HttpClient::new(self.clone()))
-    }
-}
-
-#[async_trait]
-impl HttpService for Http {
-    async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
+    async fn send(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
         let timed_out = |error| HttpError::new(HttpErrorKind::Timeout, error);
         let response = timeout(REQUEST_TIMEOUT, self.client.request(request.map(Body::new))).await;
         let response = response.map_err(timed_out)?.map_err(|error| self.failed(error))?;

@@ -4,6 +4,7 @@ use std::error::Error;
 use std::fs::DirBuilder;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 use bytes::Bytes;
 use futures_util::stream::BoxStream;
@@ -28,7 +29,9 @@ pub(crate) type ObjectChunks<'a> = BoxStream<'a, Result<Bytes, BackupError>>;
 
 #[derive(Debug, Clone)]
 pub(crate) struct Store {
-    objects: Arc<dyn ObjectStore>,
+    pub(crate) objects: Arc<dyn ObjectStore>,
+    /// Whether a deletion has shown that the bucket keeps deleted objects as versions.
+    pub(crate) keeps_versions: Arc<AtomicBool>,
     pub(crate) settings: BackupStore,
 }
 
@@ -59,10 +62,12 @@ impl Store {
 
     pub(crate) fn open(store: &BackupStore, patience: RetryLimit) -> Result<Self, BackupError> {
         let location = &store.location;
+        let keeps_versions = Arc::<AtomicBool>::default();
         let objects: Arc<dyn ObjectStore> = match location.strip_prefix("s3://") {
             Some(path) => {
                 let (bucket, prefix) = path.split_once('/').unwrap_or((path, ""));
-                Arc::new(PrefixStore::new(s3::bucket(store, bucket, patience)?, prefix))
+                let bucket = s3::bucket(store, (bucket, prefix), patience, Arc::clone(&keeps_versions))?;
+                Arc::new(PrefixStore::new(bucket, prefix))
             }
             None if store.is_directory() => {
                 let directory = LocalFileSystem::new_with_prefix(location)
@@ -76,10 +81,10 @@ impl Store {
                 ));
             }
         };
-        Ok(Self { objects, settings: store.clone() })
+        Ok(Self { objects, keeps_versions, settings: store.clone() })
     }
 
-    fn failed(&self, error: &(dyn Error + 'static)) -> BackupError {
+    pub(crate) fn failed(&self, error: &(dyn Error + 'static)) -> BackupError {
         let cause = std::iter::successors(Some(error), |error| (*error).source()).last().unwrap_or(error);
         BackupError::Store {
             location: self.settings.location.clone(),
