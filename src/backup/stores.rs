@@ -73,5 +73,8 @@ pub(crate) fn describe(plan: &BackupPlanJson) -> String {
             volume.id
         );
     }
-    plan.trouble.iter().fold(text, |text, trouble| format!("{text}\nwarning: {trouble}"))
+    plan.trouble
+        .iter()
+        .chain(&plan.warnings)
+        .fold(text, |text, trouble| format!("{text}\nwarning: {trouble}"))
 }

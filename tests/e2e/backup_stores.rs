@@ -149,6 +149,47 @@ fn busy_store_is_waited_for_and_other_refusals_are_named() {
 }
 
 #[test]
+fn setup_names_each_operation_that_does_not_work() {
+    require!("python3");
+    let shop = Shop::open();
+    let setup = "backup setup --to s3://bucket/other";
+    for (methods, path, operation) in [
+        (["PUT"], "", "writing an object fails"),
+        (["GET"], ".whole", "reading an object fails"),
+        (["GET"], ".aborted", "asking for an object that does not exist fails"),
+        (["GET"], "list-type", "listing objects fails"),
+        (["POST"], "", "a multipart upload fails"),
+    ] {
+        shop.fail(json!({"methods": methods, "path": path, "status": 403}));
+        let error = shop.skein(setup).refused();
+        assert!(error.contains(operation) && error.matches(" fails").count() == 1, "{error}");
+    }
+    assert_eq!(shop.json("backup setup")["location"], "s3://bucket/shop", "the plan stays");
+
+    shop.fail(json!({"methods": ["DELETE"], "status": 403}));
+    let output = shop.skein(setup).expect_success();
+    assert!(
+        output.contains("old backups will stay") && output.contains("failed uploads will stay"),
+        "{output}"
+    );
+    shop.fail(json!({}));
+    assert!(!shop.skein(setup).expect_success().contains("will stay"));
+    let output = shop.skein("backup setup --to s3://bucket/versioned").expect_success();
+    assert!(output.contains("keeps deleted objects as versions"), "{output}");
+}
+
+#[test]
+fn endpoint_may_name_the_bucket() {
+    require!("python3");
+    let shop = Shop::open();
+    let mut setup = shop.command("backup setup --to s3://bucket/named");
+    run(setup.env("AWS_ENDPOINT_URL_S3", format!("http://{}/bucket/", shop.bucket)), COMMAND_TIMEOUT)
+        .expect_success();
+    shop.back_up("1").expect_success();
+    assert_eq!(shop.restore_all(), ["1"]);
+}
+
+#[test]
 fn backup_and_prune_can_end_after_any_change_of_the_store() {
     require!("python3");
     let shop = Shop::open();

@@ -1,11 +1,14 @@
 """An S3 bucket in memory, on loopback. It prints its port, and wants the session token `today`.
 
+It is as strict as rented stores: it is in the region `north-1`, wants `Content-MD5`, and deletes nothing in bulk.
+Below `versioned/` it says that it keeps versions.
+
 `PUT /fault` takes the JSON `{"methods": […], "path": PART, "after": N, "times": N, "status": N}`: of the requests that
 match, it lets `after` pass, and fails the next `times`. With the status 0 they get no answer. `GET /fault` tells how many
 have failed."""
-import email.utils, http.server, json, re, threading, time, urllib.parse
+import base64, email.utils, hashlib, http.server, json, threading, time, urllib.parse
 
-objects, fault, lock = {}, {}, threading.Lock()
+objects, uploads, fault, lock = {}, {}, {}, threading.Lock()
 
 
 class Handler(http.server.BaseHTTPRequestHandler):
@@ -13,6 +16,8 @@ class Handler(http.server.BaseHTTPRequestHandler):
         self.send_response(status)
         for header in {"content-length": len(body), "etag": '"1"', "last-modified": email.utils.formatdate()}.items():
             self.send_header(*header)
+        if self.command == "DELETE" and self.path.startswith("/bucket/versioned/"):
+            self.send_header("x-amz-delete-marker", "true")
         self.end_headers()
         self.wfile.write(body)
 
@@ -35,17 +40,33 @@ class Handler(http.server.BaseHTTPRequestHandler):
             self.reply(200, b"%d" % fault["failed"])
         elif self.headers.get("x-amz-security-token") != "today":
             self.reply(400, b"<Error><Code>ExpiredToken</Code><Message>The token has expired</Message></Error>")
+        elif "/north-1/s3/" not in self.headers.get("authorization", ""):
+            self.reply(400, b"<Error><Message>The region is wrong</Message><Region>north-1</Region></Error>")
+        elif path != "/bucket" and "list-type" in query:
+            self.reply(404)
         elif self.is_failing():
             self.reply(fault["status"]) if fault["status"] else self.rfile.read()
+        elif self.command == "PUT" and self.headers.get("content-md5") != base64.b64encode(hashlib.md5(body).digest()).decode():
+            self.reply(400, b"<Error><Message>Content-MD5 is missing or wrong</Message></Error>")
+        elif query.startswith("uploads"):
+            uploads[key] = {}
+            self.reply(200, b"<Result><UploadId>1</UploadId></Result>")
+        elif "uploadId" in query and self.command == "PUT":
+            uploads[key][int(urllib.parse.parse_qs(query)["partNumber"][0])] = body
+            self.reply(200)
+        elif "uploadId" in query:
+            parts = sorted(uploads.pop(key).items())
+            if self.command == "POST":
+                objects[key] = (b"".join(part for _, part in parts), time.strftime("%FT%TZ", time.gmtime()))
+            self.reply(200, b'<Result><ETag>"1"</ETag></Result>')
         elif self.command == "PUT":
             objects[key] = (body, time.strftime("%FT%TZ", time.gmtime()))
             self.reply(200)
-        elif self.command in ("POST", "DELETE"):
-            keys = re.findall("<Key>(.*?)</Key>", body.decode()) or [key]
-            for key in keys:
-                objects.pop(key, None)
-            deleted = "".join(f"<Deleted><Key>{key}</Key></Deleted>" for key in keys)
-            self.reply(200, f"<DeleteResult>{deleted}</DeleteResult>".encode())
+        elif self.command == "DELETE":
+            objects.pop(key, None)
+            self.reply(200)
+        elif self.command == "POST":
+            self.reply(501)
         elif "list-type" in query:
             prefix = urllib.parse.parse_qs(query).get("prefix", [""])[0]
             entries = "".join(

@@ -159,12 +159,13 @@ impl Backups {
             last_complete_at: plan.complete_ms.map(clock::rfc3339),
             trouble: trouble(&plan, clock::unix_ms()),
             volumes_beside_backups: beside.map(named).collect(),
+            warnings: Vec::new(),
             lost_volumes: facts.lost_volumes().map(named).collect(),
         })
     }
 
-    /// Changes the plan. A new store is tried first; a directory is one of this node.
-    pub fn set_plan(&self, change: SetBackupPlan) -> BoxFuture<'_, Result<(), BackupError>> {
+    /// Changes the plan. A new store is tried first; a directory is one of this node. Returns the warnings of that trial.
+    pub fn set_plan(&self, change: SetBackupPlan) -> BoxFuture<'_, Result<Vec<String>, BackupError>> {
         Box::pin(async move {
             let invalid = |text: &str| BackupError::Invalid(text.to_owned());
             let (before, known) = self.facts().backup_plan().map(|_| self.destination()).transpose()?.unzip();
@@ -179,8 +180,9 @@ impl Backups {
                 return Err(invalid("at least one backup has to be kept"));
             }
             let mut node = before.as_ref().and_then(|before| before.node);
+            let mut warnings = Vec::new();
             if let Some(settings) = &change.store {
-                self.try_store(settings, key).await?;
+                warnings = self.try_store(settings, key).await?;
                 node = settings.is_directory().then_some(self.config.node);
             }
             // A new store or key has no backup yet. New credentials, which may come every hour, must not put off the next.
@@ -209,22 +211,19 @@ impl Backups {
                 failure: history.and_then(|before| before.failure.clone()),
             };
             self.config.cluster_store.propose(Command::PutBackupPlan { plan }).await?;
-            Ok(())
+            Ok(warnings)
         })
     }
 
-    async fn try_store(&self, settings: &BackupStore, key: PublicKey) -> Result<(), BackupError> {
+    async fn try_store(&self, settings: &BackupStore, key: PublicKey) -> Result<Vec<String>, BackupError> {
         if settings.session_token.is_some() {
             self.require_level(DISKS_LEVEL, "a session token")?;
         }
         let store = Store::create(settings, RetryLimit::Seconds)?;
-        let probe = format!("{}/probe.{}", directory_of(key), clock::unix_ms());
-        store.put(&probe, Vec::new()).await?;
+        let warnings =
+            store.try_operations(&directory_of(key), &format!("probe.{}", clock::unix_ms())).await?;
         store.summaries().await?;
-        if let Err(error) = store.delete(&probe.into()).await {
-            tracing::warn!(%error, "the store refuses deletions, so old backups will stay in it");
-        }
-        Ok(())
+        Ok(warnings)
     }
 
     /// The backups in a store, by default that of the plan. The oldest comes first.

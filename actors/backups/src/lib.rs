@@ -35,6 +35,7 @@ mod retention;
 mod s3;
 mod schedule;
 mod store;
+mod trial;
 mod upkeep;
 mod verify;
 mod volumes;

@@ -68,6 +68,9 @@ pub struct BackupPlanJson {
     /// The volumes of removed nodes whose last copies are kept.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub lost_volumes: Vec<NamedVolumeJson>,
+    /// In the answer to a new store: what does not work there, and only costs space.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

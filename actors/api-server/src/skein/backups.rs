@@ -3,7 +3,9 @@
 use axum::extract::{Path, State};
 use axum::http::request::Parts;
 use axum::response::Response;
-use skein_api_types::backups::{BACKUP_TIMEOUT, BackupStore, RestoreBackup, SetBackupPlan, VerifyBackup};
+use skein_api_types::backups::{
+    BACKUP_TIMEOUT, BackupPlanJson, BackupStore, RestoreBackup, SetBackupPlan, VerifyBackup,
+};
 use skein_model::NodeNumber;
 use skein_model::facts::Command;
 
@@ -36,8 +38,8 @@ pub(super) async fn set_plan(
     if let Some(response) = unless_here(&state, node, &parts, (&change, WRITE_TIMEOUT)).await? {
         return Ok(response);
     }
-    state.node().backups.set_plan(change).await?;
-    Ok(ok(&state.node().backups.plan()?))
+    let warnings = state.node().backups.set_plan(change).await?;
+    Ok(ok(&BackupPlanJson { warnings, ..state.node().backups.plan()? }))
 }
 
 pub(super) async fn list(State(state): State<ApiState>, parts: Parts) -> Result<Response, ApiError> {
