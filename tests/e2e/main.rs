@@ -58,6 +58,7 @@ mod scenarios;
 mod secrets;
 mod server_network;
 mod sessions;
+mod shares;
 mod sixpn;
 mod small_mtu;
 mod suspend_and_checks;
