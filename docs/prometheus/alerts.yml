@@ -130,6 +130,16 @@ groups:
             When only its reserve is free, deploys, snapshots and backups to a directory fail there. `skein volumes list`
             and `skein images list` show what an app takes.
 
+      - alert: SkeinInodesFilling
+        expr: 1 - skein_disk_free_inodes / skein_disk_inodes >= 0.85
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: The disk of node {{ $labels.host }} has used {{ $value | humanizePercentage }} of its inodes.
+          description: >-
+            Many small files fill a disk that has free space. `du --inodes` in `data_dir` shows where they are.
+
       - alert: SkeinVolumeBeyondSize
         expr: fly_volume_used_pct > 100
         for: 5m

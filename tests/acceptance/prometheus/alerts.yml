@@ -241,3 +241,15 @@ tests:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 10m
         exp_samples: [{labels: '{alertname="SkeinMetricsMissing"}', value: 1}]
+
+  - name: a disk runs out of inodes, and another has no fixed number
+    interval: 1m
+    input_series:
+      - {series: 'skein_disk_inodes{host="iad-1"}', values: 1000x10}
+      - {series: 'skein_disk_free_inodes{host="iad-1"}', values: 100x10}
+      - {series: 'skein_disk_inodes{host="lhr-1"}', values: 0x10}
+      - {series: 'skein_disk_free_inodes{host="lhr-1"}', values: 0x10}
+    promql_expr_test:
+      - expr: count by (host) (ALERTS{alertname="SkeinInodesFilling", alertstate="firing"})
+        eval_time: 10m
+        exp_samples: [{labels: '{host="iad-1"}', value: 1}]
