@@ -120,6 +120,8 @@ pub(super) async fn uninstall(purge: bool) -> anyhow::Result<()> {
     let data_dir = if Path::new(CONFIG).exists() { data_dir()? } else { DATA_DIR.into() };
     stop_for_good(&data_dir).await?;
     Units::none().install()?;
+    // Without the binary, nobody could remove it. A node that is installed again writes it at its start.
+    FoundingRecord::new(&data_dir, Some(Path::new(CONFIG)))?.remove()?;
     [PREVIOUS, BINARY].into_iter().try_for_each(remove)?;
     if !purge {
         return Ok(());
