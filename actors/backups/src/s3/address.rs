@@ -49,7 +49,8 @@ impl Bucket {
         let mut urls = vec![format!("{scheme}://{rest}/{name}")];
         if service.is_some() || rest.ends_with(&format!("/{name}")) {
             urls.push(format!("{scheme}://{rest}"));
-        } else if host.parse::<IpAddr>().is_err() && !host.starts_with('[') {
+        } else if host.contains('.') && host.parse::<IpAddr>().is_err() {
+            // Below a name of one label, such as `storage`, it would be a public domain of somebody else.
             urls.push(format!("{scheme}://{name}.{rest}"));
         }
         urls.into_iter().map(|url| Address { url, region: region.to_owned() }).collect()
@@ -112,7 +113,7 @@ mod tests {
             addresses(Some("https://t3.example.net:8443"), None),
             ["https://t3.example.net:8443/shop us-east-1", "https://shop.t3.example.net:8443 us-east-1"]
         );
-        for endpoint in ["http://127.0.0.1:9000", "http://[::1]:9000"] {
+        for endpoint in ["http://127.0.0.1:9000", "http://[::1]:9000", "http://storage:9000"] {
             assert_eq!(addresses(Some(endpoint), None), [format!("{endpoint}/shop us-east-1")]);
         }
     }
