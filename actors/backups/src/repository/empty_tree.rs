@@ -2,11 +2,13 @@
 //!
 //! restic's format keeps blobs of data and of trees apart. `rustic_core` 0.13 has one set of ids for both while it
 //! archives and while it prunes, so of two blobs with equal bytes it keeps only one. Other trees have a salt that apps
-//! do not know (see [`super::nodes`]), but the tree of an empty directory is always the same. So these bytes are
-//! stored once as data, ahead of all backups and in an index of their own, which pruning never sees. No backup has to
+//! do not know (see [`super::nodes`]), but the tree of an empty directory is always the same. So before the first
+//! file that needs them, these bytes are stored as data in an index of their own, which pruning never sees. No backup has to
 //! add that blob, and the only blob with its id that `rustic_core` adds or prunes is the tree.
 
+use std::fs::File;
 use std::io;
+use std::os::unix::fs::FileExt as _;
 use std::path::PathBuf;
 
 use rustic_core::repofile::{BlobType, IndexFile, Metadata, Node, NodeType, SnapshotFile};
@@ -23,6 +25,14 @@ const NAME: &str = "empty";
 
 fn id() -> Id {
     Id::new(sha256(EMPTY_TREE))
+}
+
+/// Whether a file of this size can have the blob. Only its last chunk can be so short.
+pub(super) fn can_be_in(file: &File, size: u64) -> io::Result<bool> {
+    let Some(offset) = size.checked_sub(EMPTY_TREE.len() as u64) else { return Ok(false) };
+    let mut end = [0; EMPTY_TREE.len()];
+    let length = file.read_at(&mut end, offset)?;
+    Ok(end[..length] == *EMPTY_TREE)
 }
 
 /// An empty directory, or a file with the bytes of its tree.
@@ -69,19 +79,23 @@ pub(super) fn reserved_files<S: rustic_core::Open>(
 }
 
 impl Repository {
-    /// Adds the data blob if the repository lacks it.
-    ///
+    pub(super) fn has_empty_tree_as_data(&self) -> bool {
+        self.inner.get_index_entry(&DataId::from(id())).is_ok()
+    }
+
+    /// The blob can be used only with a new index.
+    pub(super) fn add_empty_tree_as_data(&self) -> Result<(), BackupError> {
+        self.add(NodeType::File)
+    }
+
     /// # Errors
-    /// [`BackupError::Damaged`] if an earlier version has stored it with a backup, and so may have left the tree out.
-    pub(super) fn with_empty_tree_as_data(self) -> Result<Self, BackupError> {
-        if self.inner.get_index_entry(&DataId::from(id())).is_err() {
-            self.add(NodeType::File)?;
-            return self.with_new_index();
-        }
-        if self.backend.explain(reserved_files(&self.inner))?.is_empty() {
+    /// [`BackupError::Damaged`] if the data blob came with a backup, which may have left the tree out. Earlier versions
+    /// did that, and so does a file that gets these bytes while it is read.
+    pub(super) fn check_empty_tree(&self) -> Result<(), BackupError> {
+        if self.has_empty_tree_as_data() && self.backend.explain(reserved_files(&self.inner))?.is_empty() {
             return Err(self.backend.damaged());
         }
-        Ok(self)
+        Ok(())
     }
 
     /// Adds the empty tree if the repository lacks it, and returns whether it did. Pruning takes the tree for the

@@ -13,6 +13,7 @@ use rustic_core::repofile::SnapshotFile;
 use rustic_core::{BackupOptions, FileType, Id, ParentOptions, ReadBackend as _};
 use skein_cluster::identity::sha256;
 
+use super::empty_tree;
 use super::open::Repository;
 use super::source::{self, Feed};
 use crate::error::BackupError;
@@ -53,12 +54,12 @@ impl Saving {
         parent: Option<Id>,
     ) -> Result<Self, BackupError> {
         repository.check_packs()?;
-        let repository = repository.with_empty_tree_as_data()?;
         let snapshots = repository.backend.explain(repository.backend.list(FileType::Snapshot))?;
         Self::after(repository, volume, parent.filter(|parent| snapshots.contains(parent)))
     }
 
     fn after(repository: Repository, volume: PathBuf, parent: Option<Id>) -> Result<Self, BackupError> {
+        repository.check_empty_tree()?;
         let mut stored = Stored::default();
         let mut paths = Paths::default();
         if let Some(parent) = parent {
@@ -101,14 +102,22 @@ impl Saving {
     }
 
     fn upload_draft(&self) -> Result<SnapshotFile, BackupError> {
-        self.archive(SnapshotFile::default(), |feed| {
+        let lacks_blob = !self.repository.has_empty_tree_as_data();
+        let mut needs_blob = false;
+        let draft = self.archive(SnapshotFile::default(), |feed| {
             let mut paths = Paths::default();
             let scanned = Scanner::new(&self.volume)?.scan(|item, handle| {
                 let path = paths.of_next(&item);
                 if !item.kind().is_file() || self.stored.has(path, &item) {
                     feed.add(path, &item, None)?;
                 } else if item.is_settled {
-                    feed.add(path, &item, Some(open_content(handle)?))?;
+                    let content = open_content(handle)?;
+                    if lacks_blob && empty_tree::can_be_in(&content, item.stamp.size)? {
+                        // The file is left to the next round.
+                        needs_blob = true;
+                    } else {
+                        feed.add(path, &item, Some(content))?;
+                    }
                 }
                 Ok(())
             });
@@ -116,11 +125,31 @@ impl Saving {
                 tracing::debug!(%error, "the rest of a volume is left to the next round");
             }
             Ok(())
-        })
+        })?;
+        if needs_blob {
+            self.repository.add_empty_tree_as_data()?;
+        }
+        Ok(draft)
+    }
+
+    fn needs_empty_tree_as_data(&self, moment: &CapturedTree) -> io::Result<bool> {
+        let mut paths = Paths::default();
+        for item in &moment.items {
+            let path = paths.of_next(item);
+            let is_new = item.kind().is_file() && !self.stored.has(path, item);
+            if is_new && empty_tree::can_be_in(&moment.staging.content(item.id)?, item.stamp.size)? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// Returns the id of the snapshot, which has the tag `backup`.
-    pub(crate) fn finish(self, moment: &CapturedTree, backup: &str) -> Result<Id, BackupError> {
+    pub(crate) fn finish(mut self, moment: &CapturedTree, backup: &str) -> Result<Id, BackupError> {
+        if !self.repository.has_empty_tree_as_data() && self.needs_empty_tree_as_data(moment)? {
+            self.repository.add_empty_tree_as_data()?;
+            self.repository = self.repository.with_new_index()?;
+        }
         let mut snapshot = SnapshotFile::default();
         snapshot.tags.add(backup.to_owned());
         let snapshot = self.archive(snapshot, |feed| {

@@ -276,13 +276,18 @@ fn assert_kinds(fixture: &Fixture, snapshot: Id) {
 
 #[test]
 fn file_with_the_bytes_of_the_empty_tree_spoils_no_backup_and_no_pruning() {
+    // The file first comes by way of the local disk, or with a draft.
+    save_and_prune(&[(true, false), (true, true), (false, true), (false, false), (true, true)]);
+    save_and_prune(&[(true, true), (true, false)]);
+}
+
+/// Each step says whether the volume has such a file, and whether it has an empty directory.
+fn save_and_prune(steps: &[(bool, bool)]) {
     let fixture = Fixture::new();
     let file = fixture.volume.join("a-graph.json");
     let directory = fixture.volume.join("uploads");
     let mut parent = None;
-    for (has_file, has_directory) in
-        [(true, false), (true, true), (false, true), (false, false), (true, true)]
-    {
+    for &(has_file, has_directory) in steps {
         folder_tree::remove(&file).unwrap();
         folder_tree::remove(&directory).unwrap();
         if has_file {
