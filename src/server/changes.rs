@@ -120,7 +120,7 @@ pub(super) async fn uninstall(purge: bool) -> anyhow::Result<()> {
     let data_dir = if Path::new(CONFIG).exists() { data_dir()? } else { DATA_DIR.into() };
     stop_for_good(&data_dir).await?;
     Units::none().install()?;
-    // Without the binary, nobody could remove it. A node that is installed again writes it at its start.
+    // Only the binary can remove the record of the founding. A reinstalled node writes the record again.
     FoundingRecord::new(&data_dir, Some(Path::new(CONFIG)))?.remove()?;
     [PREVIOUS, BINARY].into_iter().try_for_each(remove)?;
     if !purge {

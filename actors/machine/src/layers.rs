@@ -39,7 +39,7 @@ pub(crate) enum Excess {
 }
 
 impl Excess {
-    /// Whether the layer is beyond its own limit, whatever the others do.
+    /// Whether the layer is beyond its own limit, which does not depend on other layers.
     pub(crate) fn is_over_limit(self) -> bool {
         matches!(self, Self::OverLimit(_) | Self::TooManyFiles(_))
     }

@@ -65,7 +65,7 @@ impl LineLimit {
         self.counts().take_left_out(clock::monotonic_ms())
     }
 
-    /// Whoever asks for debug lines wants all of them.
+    /// Whether a statement is limited. Debug and trace lines are not: an operator who turns them on needs them all.
     fn applies_to(&self, metadata: &Metadata<'_>) -> bool {
         metadata.is_event() && *metadata.level() <= Level::INFO && !self.exempt.contains(&metadata.target())
     }

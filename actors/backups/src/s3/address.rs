@@ -50,7 +50,7 @@ impl Bucket {
         if service.is_some() || rest.ends_with(&format!("/{name}")) {
             urls.push(format!("{scheme}://{rest}"));
         } else if host.contains('.') && host.parse::<IpAddr>().is_err() {
-            // Below a name of one label, such as `storage`, it would be a public domain of somebody else.
+            // The host needs a dot: with the endpoint `storage`, the name `shop.storage` would be a public domain.
             urls.push(format!("{scheme}://{name}.{rest}"));
         }
         urls.into_iter().map(|url| Address { url, region: region.to_owned() }).collect()
