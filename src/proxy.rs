@@ -59,10 +59,17 @@ pub(crate) async fn run(args: ProxyArgs, ctx: &Ctx) -> anyhow::Result<()> {
         TcpListener::bind(bind).await.with_context(|| format!("listen on {bind}; choose another port"))?;
     out::note(&format!("{} leads to {host}:{}; Ctrl-C ends it", listener.local_addr()?, ports.remote));
     let mut connections = JoinSet::new();
+    let mut sweeps = tokio::time::interval(skein_tcp::SWEEP_INTERVAL);
     loop {
         let accepted = tokio::select! {
             accepted = listener.accept() => accepted,
             Some(_) = connections.join_next() => continue,
+            _ = sweeps.tick() => {
+                if let Err(error) = skein_tcp::abort_dead_connections().await {
+                    out::note(&format!("warning: a connection to a lost node may hang: {error}"));
+                }
+                continue;
+            }
         };
         let (local, _) = accepted.context("accept a connection")?;
         let client = client.clone();

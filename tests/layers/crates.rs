@@ -26,7 +26,7 @@ const FOR_TESTS: &[&str] = &["skein-testing", "skein-testbed"];
 /// The crates of the workspace in layers, the lowest first. A crate may depend only on crates of lower layers. The kinds
 /// of actors are one layer, because they communicate through messages and cluster views.
 const LAYERS: &[&[&str]] = &[
-    &["skein-clock", "skein-locks", "skein-progress", "skein-random", "skein-tun"],
+    &["skein-clock", "skein-locks", "skein-progress", "skein-random", "skein-tcp", "skein-tun"],
     &["fly-toml", "skein-dashboard", "skein-otlp", "skein-splice", "socket-keeper"],
     &["skein-descriptors", "skein-entropy", "skein-http", "skein-model"],
     &["skein-events", "skein-testing"],

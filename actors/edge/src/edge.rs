@@ -277,7 +277,7 @@ impl Edge {
     }
 
     fn listen_kept(&self, bind: SocketAddr) -> io::Result<std::net::TcpListener> {
-        self.config().sockets.bind(Transport::Tcp, bind, listen)
+        self.config().sockets.bind(Transport::Tcp, bind, listen).inspect(skein_tcp::keep_alive)
     }
 
     fn tcp_port(

@@ -35,9 +35,9 @@ const NARROW_BUFFER: usize = u16::MAX as usize;
 /// The same for a connection that crosses a distance. It allows 200 Mbit/s at a round trip of 80 ms.
 const WIDE_BUFFER: usize = 2 << 20;
 /// The time without a packet after which the Machine is asked whether it still has the connection.
-const KEEP_ALIVE: Duration = Duration::from_secs(30);
-/// The time without an answer after which the connection ends.
-const TIMEOUT: Duration = Duration::from_secs(90);
+const KEEP_ALIVE: Duration = Duration::from_secs(20);
+/// The time without an answer after which the connection ends. smoltcp probes a closed window only once a minute.
+const TIMEOUT: Duration = Duration::from_secs(70);
 /// The number of duplicate acknowledgements that cause a retransmission (RFC 5681, section 3.2).
 const DUPLICATE_ACKS: usize = 3;
 

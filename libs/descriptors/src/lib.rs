@@ -120,7 +120,7 @@ impl fmt::Display for DescriptorShortage {
 
 impl std::error::Error for DescriptorShortage {}
 
-/// Connects to a TCP server.
+/// Connects to a TCP server, with keep-alive.
 ///
 /// # Errors
 /// An error from the kernel, or [`DescriptorShortage`].
@@ -141,6 +141,7 @@ pub async fn connect_from(source: IpAddr, to: SocketAddr, usage: DescriptorUse) 
 
 fn new_socket(to: SocketAddr, usage: DescriptorUse) -> io::Result<TcpSocket> {
     let socket = if to.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+    skein_tcp::keep_alive(&socket);
     if usage.may_keep(&socket) { Ok(socket) } else { Err(DescriptorShortage::error()) }
 }
 

@@ -72,7 +72,6 @@ pub async fn splice_with(
 struct End<'a> {
     stream: &'a mut dyn Stream,
     incoming: Direction,
-    has_keep_alive: bool,
     /// Whether the peer has closed its direction, and no longer has the connection.
     is_gone: bool,
 }
@@ -80,7 +79,9 @@ struct End<'a> {
 impl<'a> End<'a> {
     fn new(stream: &'a mut dyn Stream) -> Self {
         stream.set_reset_on_drop(true);
-        Self { stream, incoming: Direction::new(), has_keep_alive: false, is_gone: false }
+        // The keep-alive probes of the two ends stop here.
+        stream.enable_keep_alive();
+        Self { stream, incoming: Direction::new(), is_gone: false }
     }
 
     /// Whether no read is waiting that would report a failure.
@@ -90,10 +91,6 @@ impl<'a> End<'a> {
 
     /// Fails if the connection has failed before its peer had sent everything.
     fn check(&mut self) -> io::Result<()> {
-        // The end of a stream does not tell whether the peer still reads, or has closed its socket.
-        if self.incoming.is_closed() && !std::mem::replace(&mut self.has_keep_alive, true) {
-            self.stream.enable_keep_alive();
-        }
         match self.stream.check() {
             Err(error) if error.kind() == io::ErrorKind::BrokenPipe || self.incoming.is_closed() => {
                 self.is_gone = true;

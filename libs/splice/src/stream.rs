@@ -6,12 +6,9 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use socket2::{SockRef, TcpKeepalive};
+use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncWrite, DuplexStream, ReadBuf};
 use tokio::net::TcpStream;
-
-/// The idle time before a keep-alive probe, and the time between two of them.
-const KEEP_ALIVE: Duration = Duration::from_secs(15);
 
 /// A connection whose directions end separately, and that can fail.
 ///
@@ -55,9 +52,7 @@ impl Stream for TcpStream {
     }
 
     fn enable_keep_alive(&mut self) {
-        let keep_alive = TcpKeepalive::new().with_time(KEEP_ALIVE).with_interval(KEEP_ALIVE);
-        // The kernel refuses these options for no TCP socket.
-        let _infallible = SockRef::from(&*self).set_tcp_keepalive(&keep_alive);
+        skein_tcp::keep_alive(self);
     }
 
     fn check(&mut self) -> io::Result<()> {

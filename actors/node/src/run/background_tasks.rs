@@ -8,6 +8,7 @@ use skein_cluster::configs::{self, ConfigCounters};
 use skein_model::key::NodeRecord;
 use skein_supervise::SupervisorMessage;
 use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
 
 use crate::disk::DiskWatch;
 use crate::handle::NodeHandle;
@@ -94,6 +95,7 @@ pub(super) async fn start(
     supervised_task::add(root, "disk", move |cancel| disk.clone().run(cancel)).await?;
     let handle = node.clone();
     supervised_task::add(root, "leftovers", move |cancel| leftovers::run(handle.clone(), cancel)).await?;
+    supervised_task::add(root, "dead connections", sweep_connections).await?;
     let backups = node.backups.clone();
     supervised_task::add(root, "backups", move |cancel| backups.clone().run(cancel)).await?;
     let NodeHandle { machines, gossip, .. } = node.clone();
@@ -133,4 +135,14 @@ pub(super) async fn start(
     })
     .await?;
     Ok(())
+}
+
+async fn sweep_connections(cancel: CancellationToken) {
+    let sweeping = async {
+        loop {
+            skein_progress::record(&skein_tcp::abort_dead_connections().await);
+            skein_clock::next_tick(skein_tcp::SWEEP_INTERVAL).await;
+        }
+    };
+    cancel.run_until_cancelled(sweeping).await;
 }

@@ -72,6 +72,7 @@ impl Sockets {
 fn listen(address: SocketAddr, kept: &KeptSockets) -> std::io::Result<TcpListener> {
     let listener = kept.bind(Transport::Tcp, address, TcpListener::bind)?;
     listener.set_nonblocking(true)?;
+    skein_tcp::keep_alive(&listener);
     Ok(listener)
 }
 
