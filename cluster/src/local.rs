@@ -32,8 +32,8 @@ pub enum Upstream {
     Loopback(BTreeMap<u16, SocketAddr>),
     /// `netns` mode: the process listens on the internal port itself, in its own network namespace.
     Inside(OwnAddresses, Arc<NamespaceSockets>),
-    /// A server that already runs. All internal ports lead to this address.
-    External(SocketAddr),
+    /// A server that already runs. All internal ports lead to any of these addresses, which its name has.
+    External(Vec<SocketAddr>),
 }
 
 /// The addresses that a Machine has in its own network namespace.
@@ -73,7 +73,7 @@ impl Upstream {
             Self::Inside(addresses, sockets) => {
                 Some(Destination { network: sockets.id(), address: (addresses.v4, internal_port).into() })
             }
-            Self::External(address) => Some((*address).into()),
+            Self::External(addresses) => addresses.first().copied().map(Destination::from),
         }
     }
 
@@ -93,6 +93,11 @@ impl Upstream {
                 }
                 result => result,
             },
+            Self::External(addresses) if addresses.len() > 1 => {
+                let connect = |address| connect(address, DescriptorUse::Machine);
+                // Boxed: this future is large, and most connections do not need it.
+                Box::pin(skein_tcp::connect_to_any(addresses.clone(), connect)).await
+            }
             Self::Loopback(_) | Self::External(_) => connect(to.address, DescriptorUse::Machine).await,
         }
     }

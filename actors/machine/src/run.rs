@@ -207,7 +207,7 @@ impl Run {
     pub(crate) fn upstream(&self) -> Option<Upstream> {
         match &self.driver {
             Driver::Process { upstream, .. } => Some(upstream.clone()),
-            Driver::External(address) => (*address.borrow()).map(Upstream::External),
+            Driver::External(addresses) => addresses.borrow().clone(),
         }
     }
 

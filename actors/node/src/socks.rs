@@ -110,13 +110,14 @@ impl Socks {
         let Some(_share) = Share::take(Holder::Local(caller.address())) else {
             return protocol.reply_error(&ReplyError::ConnectionRefused).await;
         };
-        let Some(to) = self.resolve(caller, target).await else {
+        let Some(addresses) = self.resolve(caller, target.clone()).await else {
             return protocol.reply_error(&ReplyError::HostUnreachable).await;
         };
-        let upstream = match self.router.connect(caller, to).await {
-            Ok(upstream) => upstream,
+        let connect = |to| async move { Ok((to, self.router.connect(caller, to).await?)) };
+        let (to, upstream) = match skein_tcp::connect_to_any(addresses, connect).await {
+            Ok(connected) => connected,
             Err(error) => {
-                tracing::debug!(%to, %error, "a Machine's connection through the SOCKS proxy could not be opened");
+                tracing::debug!(to = %target, %error, "a Machine's connection through the SOCKS proxy could not be opened");
                 let refused = error.kind() == std::io::ErrorKind::ConnectionRefused;
                 let reply = if refused { ReplyError::ConnectionRefused } else { ReplyError::HostUnreachable };
                 return protocol.reply_error(&reply).await;
@@ -136,9 +137,9 @@ impl Socks {
         Some(PrivateAddress { network: app.network, node: machine.node, number: machine.record.number })
     }
 
-    async fn resolve(&self, caller: PrivateAddress, target: TargetAddr) -> Option<SocketAddr> {
+    async fn resolve(&self, caller: PrivateAddress, target: TargetAddr) -> Option<Vec<SocketAddr>> {
         let (name, port) = match target {
-            TargetAddr::Ip(to) => return Some(to),
+            TargetAddr::Ip(to) => return Some(vec![to]),
             TargetAddr::Domain(name, port) => (name, port),
         };
         let log = |error: &dyn std::fmt::Display| {
@@ -146,13 +147,15 @@ impl Socks {
         };
         let result = self.dns.ask(&name, QueryType::Aaaa, DnsClient::Member(caller)).await;
         let result = result.inspect_err(|error| log(error)).ok()?;
-        let private = result.answers.iter().find_map(|answer| answer.parse::<Ipv6Addr>().ok());
-        if let Some(ip) = private.filter(|ip| PrivateAddress::of(*ip).is_some()) {
-            return Some(SocketAddr::new(IpAddr::V6(ip), port));
+        let answers = result.answers.iter().filter_map(|answer| answer.parse::<Ipv6Addr>().ok());
+        let private = answers.filter(|ip| PrivateAddress::of(*ip).is_some());
+        let private = Vec::from_iter(private.map(|ip| SocketAddr::new(IpAddr::V6(ip), port)));
+        if !private.is_empty() {
+            return Some(private);
         }
         // Public names are resolved by this host, which may have no IPv6.
         let addresses = tokio::net::lookup_host((&*name, port)).await;
-        addresses.inspect_err(|error| log(error)).ok()?.next()
+        Some(addresses.inspect_err(|error| log(error)).ok()?.collect())
     }
 }
 

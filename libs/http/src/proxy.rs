@@ -1,5 +1,6 @@
 //! Reaches HTTPS servers through the proxy of `HTTPS_PROXY`, unless `NO_PROXY` names them.
 
+use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -9,7 +10,6 @@ use axum::BoxError;
 use futures_util::future::BoxFuture;
 use http::Uri;
 use http::uri::Scheme;
-use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::client::legacy::connect::proxy::Tunnel;
 use hyper_util::client::proxy::matcher::{Intercept, Matcher};
 use hyper_util::rt::TokioIo;
@@ -50,8 +50,7 @@ impl Proxy {
                 format!("the proxy {proxy} can't be used: HTTPS_PROXY has to begin with http://").into()
             );
         }
-        let mut tcp = HttpConnector::new();
-        tcp.set_nodelay(true);
+        let tcp = TcpConnector::new(Proxies::default(), None);
         let mut tunnel = Tunnel::new(proxy.clone(), tcp);
         if let Some(credentials) = self.0.basic_auth() {
             tunnel = tunnel.with_auth(credentials.clone());
@@ -66,18 +65,14 @@ impl Proxy {
 /// Connects directly, or through a proxy.
 #[derive(Debug, Clone)]
 pub struct TcpConnector {
-    direct: HttpConnector,
     proxies: Proxies,
+    timeout: Duration,
 }
 
 impl TcpConnector {
     /// The addresses of a host name share the timeout of a direct connection.
     pub fn new(proxies: Proxies, timeout: Option<Duration>) -> Self {
-        let mut direct = HttpConnector::new();
-        direct.enforce_http(false);
-        direct.set_nodelay(true);
-        direct.set_connect_timeout(timeout);
-        Self { direct, proxies }
+        Self { proxies, timeout: timeout.unwrap_or(Duration::MAX) }
     }
 }
 
@@ -86,16 +81,22 @@ impl Service<Uri> for TcpConnector {
     type Error = BoxError;
     type Future = BoxFuture<'static, Result<Self::Response, BoxError>>;
 
-    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), BoxError>> {
-        self.direct.poll_ready(context).map_err(Into::into)
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), BoxError>> {
+        Poll::Ready(Ok(()))
     }
 
     fn call(&mut self, url: Uri) -> Self::Future {
         if let Some(proxy) = self.proxies.for_url(&url) {
             return Box::pin(async move { proxy.connect(url).await.map(TokioIo::new) });
         }
-        let connecting = self.direct.call(url);
-        Box::pin(async { Ok(connecting.await?) })
+        let timeout = self.timeout;
+        Box::pin(async move {
+            let host = url.host().ok_or("the URL has no host")?.trim_matches(['[', ']']);
+            let default_port = if url.scheme() == Some(&Scheme::HTTPS) { 443 } else { 80 };
+            let connecting = skein_tcp::connect((host, url.port_u16().unwrap_or(default_port)));
+            let connected = tokio::time::timeout(timeout, connecting).await.map_err(io::Error::from)?;
+            Ok(TokioIo::new(connected?))
+        })
     }
 }
 

@@ -314,7 +314,7 @@ impl TestCluster {
                     healthy: machine.healthy,
                     cordoned: machine.cordoned,
                     since: clock::now(),
-                    upstream: Upstream::External(machine.address),
+                    upstream: Upstream::External(vec![machine.address]),
                     slots: vec![Arc::clone(&machine.slots)],
                     counters: Arc::default(),
                     last_exit: None,

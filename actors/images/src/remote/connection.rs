@@ -109,35 +109,44 @@ impl Connector {
         let proxy = self.proxies.for_url(&origin.parse().map_err(|error| failed(url, &error))?);
         let check = self.check.filter(|_| self.mirror != Some(url.origin()));
         if let (Some(proxy), None) = (&proxy, check) {
-            return tunnel(proxy, &origin, url).await;
+            return tunnel(proxy, &origin).await.map_err(|error| failed(url, &error));
         }
         let addresses = lookup_host((host, url.port_or_known_default().unwrap_or_default()));
         let addresses = timeout(IDLE_TIMEOUT, addresses).await.map_err(|_| silent(url))?;
-        let mut result = Err(failed(url, &"it has no address"));
+        let mut permitted = Vec::new();
+        let mut denial = None;
         for address in addresses.map_err(|error| failed(url, &error))? {
-            result = match (check.map_or(Ok(address), |check| check(address)), &proxy) {
-                (Err(error), _) => Err(ImageError::Denied(format!(
-                    "an organization can't pull from {host}, as its Machines can't reach it: {error}"
-                ))),
-                // For the name, the proxy could get another address than the one that was checked.
-                (Ok(address), Some(proxy)) => tunnel(proxy, &format!("https://{address}"), url).await,
-                (Ok(address), None) => match timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await {
-                    Ok(stream) => stream.map_err(|error| failed(url, &error)),
-                    Err(_) => Err(failed(url, &"it accepts no connection")),
-                },
-            };
-            if result.is_ok() {
-                break;
+            match check.map_or(Ok(address), |check| check(address)) {
+                Ok(address) => permitted.push(address),
+                Err(error) => denial = Some(error),
             }
         }
-        result
+        if permitted.is_empty()
+            && let Some(error) = denial
+        {
+            return Err(ImageError::Denied(format!(
+                "an organization can't pull from {host}, as its Machines can't reach it: {error}"
+            )));
+        }
+        let connecting = skein_tcp::connect_to_any(permitted, |address| connect_to(address, proxy.as_ref()));
+        connecting.await.map_err(|error| failed(url, &error))
     }
 }
 
-async fn tunnel(proxy: &Proxy, origin: &str, url: &Url) -> Result<TcpStream, ImageError> {
-    let origin: Uri = origin.parse().map_err(|error| failed(url, &error))?;
-    let stream = timeout(IDLE_TIMEOUT, proxy.connect(origin)).await.map_err(|_| silent(url))?;
-    stream.map_err(|error| failed(url, &error))
+async fn connect_to(address: SocketAddr, proxy: Option<&Proxy>) -> io::Result<TcpStream> {
+    match proxy {
+        // For the name, the proxy could get another address than the one that was checked.
+        Some(proxy) => tunnel(proxy, &format!("https://{address}")).await,
+        None => timeout(CONNECT_TIMEOUT, TcpStream::connect(address))
+            .await
+            .map_err(|_| io::Error::other("it accepts no connection"))?,
+    }
+}
+
+async fn tunnel(proxy: &Proxy, origin: &str) -> io::Result<TcpStream> {
+    let origin: Uri = origin.parse().map_err(io::Error::other)?;
+    let stream = timeout(IDLE_TIMEOUT, proxy.connect(origin)).await;
+    stream.map_err(|_| io::Error::other("the proxy (HTTPS_PROXY) does not answer"))?.map_err(io::Error::other)
 }
 
 impl Reply {

@@ -209,7 +209,7 @@ mod tests {
             healthy: true,
             cordoned: false,
             since: begin,
-            upstream: Upstream::External(([127, 0, 0, 1], 1).into()),
+            upstream: Upstream::External(vec![([127, 0, 0, 1], 1).into()]),
             slots: vec![Arc::clone(&slots)],
             counters: Arc::default(),
             last_exit: None,

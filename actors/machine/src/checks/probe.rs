@@ -213,7 +213,7 @@ mod tests {
     }
 
     async fn probe(kind: &Kind, address: SocketAddr, timeout: Duration) -> Result<String, Failure> {
-        Prober::new(kind.clone(), timeout).probe(&Upstream::External(address), address.into()).await
+        Prober::new(kind.clone(), timeout).probe(&Upstream::External(vec![address]), address.into()).await
     }
 
     const TEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -252,8 +252,9 @@ mod tests {
         });
         assert!(probe(&http(), address, TEST_TIMEOUT).await.is_err());
         let prober = Prober::new(http(), TEST_TIMEOUT).over_http2(true);
-        let probe =
-            async |address: SocketAddr| prober.probe(&Upstream::External(address), address.into()).await;
+        let probe = async |address: SocketAddr| {
+            prober.probe(&Upstream::External(vec![address]), address.into()).await
+        };
         assert_eq!(probe(address).await, Ok(format!("200 OK: http://{address}/up")));
     }
 
@@ -314,7 +315,7 @@ mod tests {
                 Some(roots) => Prober::with_roots(kind, TEST_TIMEOUT, || roots),
                 None => Prober::new(kind, TEST_TIMEOUT),
             };
-            prober.probe(&Upstream::External(address), address.into()).await
+            prober.probe(&Upstream::External(vec![address]), address.into()).await
         };
         assert!(probe(Some("app.test"), true, Some(roots.clone())).await.is_ok());
         for (name, roots) in
@@ -331,7 +332,7 @@ mod tests {
         let tls = Some(Tls { name: None, verify: false });
         let kind = Kind::Http(HttpRequest { method: "GET".into(), path: "/up".into(), headers: vec![], tls });
         assert!(matches!(
-            Prober::new(kind, TEST_TIMEOUT).probe(&Upstream::External(plain), plain.into()).await,
+            Prober::new(kind, TEST_TIMEOUT).probe(&Upstream::External(vec![plain]), plain.into()).await,
             Err(Failure::Unhealthy(_))
         ));
     }

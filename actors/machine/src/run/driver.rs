@@ -1,6 +1,5 @@
 //! The two kinds of runs: a process of this node, or an external server, which the node does not start.
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 
 use skein_cluster::statics::StaticFiles;
@@ -29,8 +28,8 @@ pub(super) enum Driver {
         _ports: Vec<(u16, ReservedPort)>,
         _mounts: Arc<Mounts>,
     },
-    /// The address of the server, once it is known.
-    External(watch::Receiver<Option<SocketAddr>>),
+    /// The addresses of the server, once they are known.
+    External(Addresses),
 }
 
 /// A run whose `task` was not started yet.

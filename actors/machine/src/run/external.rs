@@ -8,17 +8,15 @@ use crate::processes::supervise::ProcessEvent;
 
 /// Prepares the run of a server at `address`, which is `host:port`.
 pub(super) fn prepare(address: &str, report: impl Fn(ProcessEvent) + Send + Sync + 'static) -> Prepared {
-    let (address_sender, address_receiver) = watch::channel(None);
     let (upstream, addresses) = watch::channel(None);
     let address = address.to_owned();
     let task = Box::pin(async move {
-        let event = match tokio::net::lookup_host(&address).await.map(|mut found| found.next()) {
-            Ok(Some(found)) => {
-                address_sender.send_replace(Some(found));
+        let event = match tokio::net::lookup_host(&address).await.map(Vec::from_iter) {
+            Ok(found) if !found.is_empty() => {
                 upstream.send_replace(Some(Upstream::External(found)));
                 ProcessEvent::Running
             }
-            Ok(None) => ProcessEvent::LaunchFailed(format!(
+            Ok(_) => ProcessEvent::LaunchFailed(format!(
                 "{address} has no IP address; use a host name that this host can resolve"
             )),
             Err(error) => ProcessEvent::LaunchFailed(format!(
@@ -27,5 +25,5 @@ pub(super) fn prepare(address: &str, report: impl Fn(ProcessEvent) + Send + Sync
         };
         report(event);
     });
-    Prepared { driver: Driver::External(address_receiver), adoptable: None, task, addresses }
+    Prepared { driver: Driver::External(addresses.clone()), adoptable: None, task, addresses }
 }
