@@ -252,12 +252,13 @@ pub(super) fn limit_capabilities(kept: CapabilitySet) {
 }
 
 /// `/etc/hosts`, with the names that programs on Fly.io expect. `fly-local-6pn` is the Machine's address in
-/// its private IPv6 network, which Fly.io calls 6PN.
+/// its private IPv6 network, which Fly.io calls 6PN. The host name comes first, because a reverse lookup takes the
+/// first name of an address.
 fn hosts(NamespaceSettings { hostname, address, .. }: &NamespaceSettings) -> String {
     let (global, _) = sixpn::GLOBAL_SERVICES;
     format!(
-        "127.0.0.1\tlocalhost\n::1\tlocalhost ip6-localhost ip6-loopback\n{global}\tfly-global-services\n\
-         {address}\tfly-local-6pn {hostname}\n"
+        "127.0.0.1\tlocalhost\n::1\tlocalhost ip6-localhost ip6-loopback\n\
+         {address}\t{hostname}\n{global}\t{hostname}\n{address}\tfly-local-6pn\n{global}\tfly-global-services\n"
     )
 }
 
@@ -296,11 +297,9 @@ mod tests {
             mounts: Vec::new(),
             image: None,
         });
-        assert!(
-            text.lines().any(|line| line == "fdaa:0:1:0:7:0:3:2\tfly-local-6pn 0123456789abcd"),
-            "{text}"
-        );
-        assert!(text.lines().any(|line| line == "172.19.0.2\tfly-global-services"), "{text}");
+        let names_of = |address| Vec::from_iter(text.lines().filter_map(|line| line.strip_prefix(address)));
+        assert_eq!(names_of("fdaa:0:1:0:7:0:3:2\t"), ["0123456789abcd", "fly-local-6pn"]);
+        assert_eq!(names_of("172.19.0.2\t"), ["0123456789abcd", "fly-global-services"]);
         assert_eq!(resolver(), "nameserver fdaa::3\n");
     }
 }
