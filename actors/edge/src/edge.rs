@@ -312,7 +312,21 @@ impl Edge {
     ) -> Result<(), MapError> {
         let supervisor = self.supervisor().await?;
         let accepting = self.0.state.accepting.subscribe();
-        let listener = ListenerHandle::start(supervisor, key.actor_name(), (port, bound), accepting).await;
+        let mut name = key.actor_name();
+        // With one address in `public_bind`, that address has both a public and a local listener.
+        match key {
+            ListenerKey::Mapped(at) if listeners.open.contains_key(&ListenerKey::Bound(at)) => {
+                name += " (local)"
+            }
+            ListenerKey::Bound(at) if listeners.open.contains_key(&ListenerKey::Mapped(at)) => {
+                name += " (public)"
+            }
+            ListenerKey::Mapped(_)
+            | ListenerKey::Bound(_)
+            | ListenerKey::WithProxyHeader(_)
+            | ListenerKey::Udp(_) => {}
+        }
+        let listener = ListenerHandle::start(supervisor, name, (port, bound), accepting).await;
         listeners.open.insert(key, listener.map_err(not_started)?);
         Ok(())
     }
