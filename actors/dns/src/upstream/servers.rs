@@ -1,9 +1,10 @@
 //! Upstream servers with a cache, built from addresses or from `/etc/resolv.conf`.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::net::SocketAddr;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use hickory_resolver::config::{NameServerConfig, ResolverOpts};
@@ -15,13 +16,18 @@ use hickory_resolver::proto::rr::{Name, Record, RecordType};
 use hickory_resolver::{NameServerPool, PoolContext, ResponseCache, TlsConfig, TtlConfig};
 use skein_clock as clock;
 use tokio::task::JoinSet;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout, timeout_at};
 
 /// The timeout for a query, including the lookups for the targets of CNAMEs. Most clients repeat their query
 /// after 5 seconds. Answers that arrived before the timeout are then in the cache.
 pub(super) const TIMEOUT: Duration = Duration::from_millis(4_500);
 /// The time that a server has for its answer before the next server is asked too.
 const NEXT_SERVER_DELAY: Duration = Duration::from_millis(250);
+/// The time that a server has for its answer before that of a later server is used. The first server may be the only
+/// one that knows a name, or have another address for it.
+const PATIENCE: Duration = Duration::from_secs(2);
+/// The longest TTL of an answer that is not from the first server, in seconds.
+const SPARE_TTL: u32 = 5;
 /// The time that a server has for its answer to a query with EDNS, until it has answered one. Some servers
 /// and firewalls drop such queries.
 const EDNS_TIMEOUT: Duration = Duration::from_secs(1);
@@ -45,11 +51,14 @@ pub enum UpstreamError {
     Setup(#[source] NetError),
 }
 
+/// The tasks that ask servers. Each returns the index of its server, and the result.
+type Queries = JoinSet<(usize, Result<Message, NetError>)>;
+
 /// Upstream servers and their cached answers.
 pub(super) struct Servers {
     servers: Vec<Arc<Server>>,
-    /// The index of the server that answered last. It is asked first.
-    preferred: AtomicUsize,
+    /// Queries that no client waits for any more. Their late answers show that a silent server is back.
+    unanswered: Mutex<Queries>,
     cache: ResponseCache,
 }
 
@@ -63,6 +72,9 @@ struct Server {
     /// For queries without EDNS. A pool sends equal queries only once, even if just one of them has EDNS.
     pool_without_edns: NameServerPool<TokioRuntimeProvider>,
     request_options: DnsRequestOptions,
+    /// Whether the server has exceeded [`PATIENCE`], and has not responded since. It is still asked in its turn, but the
+    /// answer of a later server does not wait for it.
+    is_silent: AtomicBool,
     has_answered_edns: AtomicBool,
     /// Until this time of [`clock::monotonic_ms`], queries are sent without EDNS.
     without_edns_until_ms: AtomicU64,
@@ -132,12 +144,13 @@ impl Servers {
                 pool: pool(config.clone()),
                 pool_without_edns: pool(config),
                 request_options,
+                is_silent: AtomicBool::new(false),
                 has_answered_edns: AtomicBool::new(false),
                 without_edns_until_ms: AtomicU64::new(0),
             })
         };
         let servers = servers.iter().cloned().map(server).collect();
-        Self { servers, preferred: AtomicUsize::new(0), cache }
+        Self { servers, unanswered: Mutex::default(), cache }
     }
 
     /// Returns the name and the records of the answer, CNAMEs included. `delay` is an injected fault, which
@@ -172,26 +185,45 @@ impl Servers {
         response
     }
 
-    /// Asks the servers one after another until one answers. The next server is asked as soon as one fails,
-    /// or after [`NEXT_SERVER_DELAY`] without an answer.
+    /// Asks the servers in their order (`resolv.conf(5)`), and returns the answer of the first one that has one in time.
+    /// The next server is asked as soon as one fails, or after [`NEXT_SERVER_DELAY`] without an answer.
     async fn ask_in_turn(&self, query: &Query) -> Result<Message, NetError> {
-        let preferred = self.preferred.load(Ordering::Relaxed);
-        let mut remaining = (preferred..self.servers.len()).chain(0..preferred);
-        let mut asked = JoinSet::new();
+        let mut queries = Queries::new();
+        // The servers that were asked and have no result yet, by index, with the end of their time.
+        let mut awaited = BTreeMap::new();
+        let mut answers = BTreeMap::new();
+        let mut unasked = self.servers.iter().cloned().enumerate();
         let mut failure = Err(NetError::NoConnections);
         loop {
-            if let Some(index) = remaining.next() {
-                let server = Arc::clone(&self.servers[index]);
-                let query = query.clone();
-                asked.spawn(async move { (index, server.ask(&query).await) });
+            let now = Instant::now();
+            let mut wake_at = now + NEXT_SERVER_DELAY;
+            for (index, _) in awaited.extract_if(.., |_: &usize, deadline| *deadline <= now) {
+                self.servers[index].is_silent.store(true, Ordering::Relaxed);
             }
-            match timeout(NEXT_SERVER_DELAY, asked.join_next()).await {
-                Ok(Some(Ok((index, response)))) => {
-                    if is_answer(&response) {
-                        self.preferred.store(index, Ordering::Relaxed);
-                        return response;
+            if let Some(best) = answers.first_entry() {
+                let index = *best.key();
+                let mut earlier = awaited.range(..index);
+                match earlier.find(|(index, _)| !self.servers[**index].is_silent.load(Ordering::Relaxed)) {
+                    Some((_, deadline)) => wake_at = *deadline,
+                    None if index == 0 => return best.remove(),
+                    None => {
+                        self.keep_unanswered(queries);
+                        return with_spare_ttl(best.remove());
                     }
-                    failure = response;
+                }
+            } else if let Some((index, server)) = unasked.next() {
+                let query = query.clone();
+                queries.spawn(async move { (index, server.ask(&query).await) });
+                awaited.insert(index, now + PATIENCE);
+            }
+            match timeout_at(wake_at, queries.join_next()).await {
+                Ok(Some(Ok((index, response)))) => {
+                    awaited.remove(&index);
+                    if is_answer(&response) {
+                        answers.insert(index, response);
+                    } else {
+                        failure = response;
+                    }
                 }
                 Ok(None) => return failure,
                 // The asked servers are slow, or the task of one has panicked.
@@ -199,6 +231,27 @@ impl Servers {
             }
         }
     }
+
+    /// Lets the queries of one lookup at a time run to their end. Each holds a socket.
+    fn keep_unanswered(&self, queries: Queries) {
+        let mut kept = self.unanswered.lock().unwrap_or_else(PoisonError::into_inner);
+        while kept.try_join_next().is_some() {}
+        if kept.is_empty() {
+            *kept = queries;
+        }
+    }
+}
+
+/// Limits the time for which this node and its clients cache an answer to [`SPARE_TTL`].
+fn with_spare_ttl(mut answer: Result<Message, NetError>) -> Result<Message, NetError> {
+    match &mut answer {
+        Ok(message) => message.answers.iter_mut().for_each(|record| record.ttl = record.ttl.min(SPARE_TTL)),
+        Err(NetError::Dns(DnsError::NoRecordsFound(missing))) => {
+            missing.negative_ttl = missing.negative_ttl.map(|ttl| ttl.min(SPARE_TTL));
+        }
+        Err(_) => {}
+    }
+    answer
 }
 
 /// Whether a server has answered the query, possibly that there is no such record. After any other result,
@@ -240,7 +293,11 @@ impl Server {
         options.use_edns = use_edns;
         let pool = if use_edns { &self.pool } else { &self.pool_without_edns };
         let response = pool.lookup(query.clone(), options).first_answer().await;
-        response.map(|response| response.into_message())
+        let response = response.map(|response| response.into_message());
+        if is_from_server(&response) {
+            self.is_silent.store(false, Ordering::Relaxed);
+        }
+        response
     }
 }
 

@@ -433,3 +433,54 @@ async fn waiting_queries_do_not_count_for_other_machines() {
     }
     assert!(dns.metrics().text().contains("{outcome=\"busy\"} 0\n"), "{}", dns.metrics().text());
 }
+
+/// Starts a server that has 198.51.100.1 for `far.` and `lost.` names, and no others.
+async fn start_spare() -> (SocketAddr, JoinSet<()>) {
+    start_server(|query, _| {
+        let name = query.queries[0].name().clone();
+        if !matches!(name.iter().next(), Some(b"far" | b"lost")) {
+            return Some(response(query, ResponseCode::NXDomain, Vec::new()).to_vec().unwrap());
+        }
+        let address = Record::from_rdata(name, 300, RData::A(Ipv4Addr::new(198, 51, 100, 1).into()));
+        Some(response(query, ResponseCode::NoError, vec![address]).to_vec().unwrap())
+    })
+    .await
+}
+
+#[tokio::test]
+async fn slow_answer_of_the_first_upstream_takes_precedence() {
+    let first = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+    let (spare, mut tasks) = start_spare().await;
+    let dns = forwarding_server(&[first.local_addr().unwrap(), spare], 8).await;
+    tasks.spawn(async move {
+        let mut buffer = [0; 1_500];
+        loop {
+            let (length, from) = first.recv_from(&mut buffer).await.unwrap();
+            tokio::time::sleep(Duration::from_millis(300)).await;
+            let answer = address_response(Message::from_vec(&buffer[..length]).unwrap());
+            first.send_to(&answer.to_vec().unwrap(), from).await.unwrap();
+        }
+    });
+    for name in ["far.example.com.", "db.corp.example."] {
+        assert_eq!(resolve(&dns, name).await, "NoError 192.0.2.7", "{name}");
+    }
+}
+
+#[tokio::test]
+async fn spare_answers_for_a_silent_upstream_briefly_and_does_not_replace_it() {
+    let (first, _first_tasks) = start_server(|query, _| {
+        let is_lost = query.queries[0].name().to_string().starts_with("lost.");
+        (!is_lost).then(|| address_response(query).to_vec().unwrap())
+    })
+    .await;
+    let (spare, _spare_tasks) = start_spare().await;
+    let dns = forwarding_server(&[first, spare], 8).await;
+
+    let lost = query("lost.example.com.", RecordType::A, None);
+    let answer =
+        Message::from_vec(&dns.answer(&lost, PRIVATE_CLIENT, Transport::Udp).await.unwrap()).unwrap();
+
+    assert_eq!(answer.answers[0].data.to_string(), "198.51.100.1");
+    assert_eq!(answer.answers[0].ttl, 5);
+    assert_eq!(resolve(&dns, "db.corp.example.").await, "192.0.2.7");
+}
