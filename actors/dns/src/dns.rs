@@ -38,6 +38,8 @@ pub struct DnsConfig {
     /// The upstream servers for names outside the cluster. Without them, queries for such names are
     /// refused.
     pub upstream: Option<Upstream>,
+    /// Zones below `internal` that the upstream servers have, in lower case and without the final dot.
+    pub forward_zones: Vec<String>,
     /// The maximum number of queries of one client that wait for upstream servers. Further queries are
     /// answered with SERVFAIL.
     pub max_waiting_per_client: usize,
@@ -59,6 +61,7 @@ impl Default for DnsConfig {
     fn default() -> Self {
         Self {
             upstream: None,
+            forward_zones: Vec::new(),
             max_waiting_per_client: 512,
             servers: Vec::new(),
             authorities: Vec::new(),
@@ -262,6 +265,9 @@ impl Dns {
         let Some(network) = client.network() else {
             return self.public_answer(&question, &cluster_view, None);
         };
+        if self.0.config.forward_zones.iter().any(|zone| is_in_zone(&labels, zone)) {
+            return Answer::NotInZone;
+        }
         let context = QueryContext { network, cluster_view: &cluster_view, proximity: &*self.0.proximity };
         let answer = dns::answer_private(&question, &context);
         if answer == Answer::NotInZone {
@@ -344,6 +350,11 @@ impl Dns {
         let outcome = if reply.code == ResponseCode::ServFail { Outcome::Failed } else { Outcome::Forwarded };
         (reply, outcome)
     }
+}
+
+fn is_in_zone(name: &[&[u8]], zone: &str) -> bool {
+    let mut labels = name.iter().rev().copied();
+    zone.rsplit('.').all(|label| labels.next() == Some(label.as_bytes()))
 }
 
 #[cfg(test)]

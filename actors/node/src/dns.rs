@@ -82,6 +82,7 @@ pub(super) fn server(
     };
     let config = DnsConfig {
         upstream,
+        forward_zones: settings.forward_zones.clone(),
         servers: settings.servers(),
         authorities: settings.caa.iter().map(|name| name.trim_end_matches('.').to_lowercase()).collect(),
         region: Some(region),

@@ -43,7 +43,13 @@ pub(crate) fn server(machines: u32, upstream: Option<Upstream>, max_waiting_per_
     let servers = vec![NameServer { name: "ns1.localhost".into(), addresses: Vec::new() }];
     let (_, reader) = published_view::channel(fold(&ClusterView::default(), changes));
     Dns::new(
-        DnsConfig { upstream, max_waiting_per_client, servers, ..DnsConfig::default() },
+        DnsConfig {
+            forward_zones: vec!["ec2.internal".to_owned()],
+            upstream,
+            max_waiting_per_client,
+            servers,
+            ..DnsConfig::default()
+        },
         reader,
         Arc::new(NoLatency),
     )

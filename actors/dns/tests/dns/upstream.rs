@@ -482,5 +482,16 @@ async fn spare_answers_for_a_silent_upstream_briefly_and_does_not_replace_it() {
 
     assert_eq!(answer.answers[0].data.to_string(), "198.51.100.1");
     assert_eq!(answer.answers[0].ttl, 5);
-    assert_eq!(resolve(&dns, "db.corp.example.").await, "192.0.2.7");
+    assert_eq!(resolve(&dns, "db.corp.example.").await, "NoError 192.0.2.7");
+}
+
+#[tokio::test]
+async fn forwarded_zone_is_asked_upstream_and_other_private_names_are_not() {
+    let (address, _, _tasks) = start_upstream().await;
+    let dns = forwarding_server(&[address], 8).await;
+    for name in ["ec2.internal.", "ip-10-0-0-1.EC2.internal."] {
+        assert_eq!(resolve(&dns, name).await, "NoError 192.0.2.7");
+    }
+    assert_eq!(code(&dns, PRIVATE_CLIENT, "notec2.internal.").await, ResponseCode::NXDomain);
+    assert_eq!(code(&dns, DnsClient::PUBLIC, "ec2.internal.").await, ResponseCode::Refused);
 }

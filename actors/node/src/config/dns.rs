@@ -20,6 +20,9 @@ pub struct DnsSettings {
     /// resolvers of this host; with an empty list, such names are refused.
     #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "servers")]
     pub upstreams: Option<Vec<SocketAddr>>,
+    /// Zones below `internal` that the upstream resolvers have, such as `ec2.internal`; none by default.
+    #[serde(skip_serializing_if = "Vec::is_empty", deserialize_with = "zones")]
+    pub forward_zones: Vec<String>,
     /// The address of the public DNS server for the base domain, for example `203.0.113.5:53`; none by default.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub public_bind: Option<SocketAddr>,
@@ -43,6 +46,7 @@ impl Default for DnsSettings {
         Self {
             bind: super::loopback(),
             upstreams: None,
+            forward_zones: Vec::new(),
             public_bind: None,
             name_servers: BTreeMap::new(),
             caa: Vec::new(),
@@ -72,6 +76,11 @@ impl DnsSettings {
     /// # Errors
     /// Names the missing or wrong key.
     pub(super) fn check(&self) -> anyhow::Result<()> {
+        anyhow::ensure!(
+            self.forward_zones.is_empty()
+                || self.upstreams.as_ref().is_none_or(|servers| !servers.is_empty()),
+            "`dns.forward_zones` needs upstream servers, but `dns.upstreams` is empty"
+        );
         if let Some(bad) = self
             .caa
             .iter()
@@ -107,6 +116,23 @@ fn servers<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Vec<Sock
     texts.iter().map(server).collect::<Result<_, _>>().map(Some)
 }
 
+fn zones<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<String>, D::Error> {
+    let is_label = |label: &str| {
+        (1..=63).contains(&label.len())
+            && label.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
+    };
+    let zone = |text: &String| {
+        let zone = text.trim().trim_matches('.').to_ascii_lowercase();
+        if zone.ends_with(".internal") && zone.split('.').all(is_label) {
+            return Ok(zone);
+        }
+        Err(serde::de::Error::custom(format!(
+            "{text:?} is not a zone below `internal`, such as \"ec2.internal\"; public names are forwarded anyway"
+        )))
+    };
+    Vec::<String>::deserialize(deserializer)?.iter().map(zone).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -133,5 +159,17 @@ mod tests {
         let keys = "public_bind = \"0.0.0.0:53\"\nname_servers = { \"NS1.example.net.\" = [\"192.0.2.1\"] }";
         assert_eq!(read(keys).unwrap().servers()[0].name, "ns1.example.net");
         assert!(read("name_servers = { \"a..b\" = [] }").unwrap_err().contains("a..b"));
+    }
+
+    #[test]
+    fn only_zones_below_internal_can_be_forwarded() {
+        assert_eq!(read("forward_zones = ['EC2.Internal.']").unwrap().forward_zones, ["ec2.internal"]);
+        for zone in ["", "internal", "_api.internal", "db.flycast", "a..internal", "*.ec2.internal"] {
+            assert!(
+                read(&format!("forward_zones = ['{zone}']")).unwrap_err().contains("not a zone"),
+                "{zone}"
+            );
+        }
+        assert!(read("forward_zones = ['ec2.internal']\nupstreams = []").unwrap_err().contains("upstreams"));
     }
 }
