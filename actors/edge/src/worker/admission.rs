@@ -12,10 +12,13 @@ use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use http::{Request, Response, StatusCode, Version};
+use http::header::UPGRADE;
+use http::{Method, Request, Response, StatusCode, Version};
 use http_body::{Body, Frame, SizeHint};
 use hyper::body::Incoming;
+use hyper::client::conn::TrySendError;
 use hyper::upgrade::OnUpgrade;
+use hyper_util::rt::TokioIo;
 use skein_clock as clock;
 use skein_cluster::admission::{Admission, AdmissionRequest, admit};
 use skein_cluster::backhaul::Backhaul;
@@ -26,6 +29,7 @@ use skein_model::code::ErrorCode;
 use skein_model::load::Permit;
 use skein_model::region::Regions;
 use skein_model::wire::{RefuseReason, Refused, Target};
+use skein_splice::{Opaque, Stream};
 use tokio_util::task::TaskTracker;
 
 use crate::body::buffered::RequestBody;
@@ -40,6 +44,7 @@ use crate::worker::upstream::MachineStream;
 use crate::worker::upstream::connect::{self, Connector};
 use crate::worker::upstream::h1_pool::H1Pool;
 use crate::worker::upstream::h2_pool::{self, H2Pool};
+use crate::worker::upstream::h2_upgrade::{Handshake, HandshakeResponse};
 
 /// Admits requests for the Machines of this node, and holds the connections to them.
 #[derive(Debug)]
@@ -303,7 +308,12 @@ impl AdmittedRequest {
                 *request.version_mut() = Version::HTTP_11;
                 connection.send(request).await
             }
-            // Boxed: this future is large, and most requests do not need it.
+            // Boxed: these futures are large, and most requests do not need them.
+            MachineStream::Http2(_)
+                if request.method() == Method::GET && request.headers().contains_key(UPGRADE) =>
+            {
+                Box::pin(self.send_upgrade(request, tasks)).await
+            }
             MachineStream::Http2(stream) => Box::pin(stream.send(*request)).await,
         };
         let response = result.map_err(|mut error| {
@@ -338,6 +348,35 @@ impl AdmittedRequest {
             body.complete();
         }
         Ok((Response::from_parts(head, body), load))
+    }
+
+    /// Asks a port with `h2_backend` for an upgrade. If the app takes none, it gets an ordinary request.
+    async fn send_upgrade(
+        &mut self,
+        request: Box<Request<RequestBody>>,
+        tasks: &TaskTracker,
+    ) -> Result<Response<Incoming>, TrySendError<Request<RequestBody>>> {
+        let handshake = Handshake {
+            target: request.uri(),
+            headers: request.headers(),
+            machine: &self.machine,
+            address: self.stream.address(),
+            connector: self.connector,
+            tasks,
+        };
+        match handshake.send().await {
+            Ok(HandshakeResponse { response, connection }) => {
+                if let Some(connection) = connection {
+                    self.stream = MachineStream::Http1(connection);
+                }
+                return Ok(response);
+            }
+            Err(error) => tracing::debug!(machine = %self.machine.id, %error, "a Machine takes no upgrade"),
+        }
+        match &mut self.stream {
+            MachineStream::Http1(connection) => connection.send(request).await,
+            MachineStream::Http2(stream) => stream.send(*request).await,
+        }
     }
 
     /// The file counts as a request of the Machine, which therefore does not stop while it is sent.
@@ -427,18 +466,20 @@ impl MachineBody {
         mut self,
         upgrade: OnUpgrade,
         is_websocket: bool,
-    ) -> Option<(UpgradedStream<connect::H1Stream>, Permit)> {
+    ) -> Option<(Box<dyn Stream>, Permit)> {
         let Exchange { permit, stream, .. } = self.exchange.take()?;
         match stream {
             MachineStream::Http1(connection) => connection.run_to_end().await,
-            MachineStream::Http2(_) => return None,
+            MachineStream::Http2(_) => {
+                return Some((Box::new(Opaque(TokioIo::new(upgrade.await.ok()?))), permit));
+            }
         }
         let mut upgraded = UpgradedStream::<connect::H1Stream>::new(upgrade.await.ok()?);
         // The close frame of a WebSocket is read like an early response.
         if !is_websocket {
             upgraded.stream.report_write_errors();
         }
-        Some((upgraded, permit))
+        Some((Box::new(upgraded), permit))
     }
 
     fn complete(&mut self) {

@@ -5,6 +5,7 @@ mod early_response;
 pub(crate) mod h1_connection;
 pub(crate) mod h1_pool;
 pub(crate) mod h2_pool;
+pub(crate) mod h2_upgrade;
 
 use std::pin::Pin;
 use std::task::{Context, Poll};

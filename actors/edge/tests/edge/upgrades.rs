@@ -13,6 +13,7 @@ use tokio::net::TcpStream;
 use crate::backend::{Server, get, read_head, replay, text};
 use crate::cluster::{HTTP, TestCluster, eventually};
 use crate::drain::start_drain;
+use crate::grpc::H2C;
 
 const UPGRADE_REQUEST: &str = "GET /chat HTTP/1.1\r\nhost: hello.localhost\r\nconnection: keep-alive, Upgrade\r\nupgrade: websocket\r\nsec-websocket-key: dGhlIHNhbXBsZSBub25jZQ==\r\n\r\n";
 const UPGRADE_RESPONSE: &str = "HTTP/1.1 101 Switching Protocols\r\nconnection: Upgrade\r\nupgrade: websocket\r\nsec-websocket-accept: s3pPLMBiTxaQ9kYGzzhZRbK+xOo=\r\n\r\n";
@@ -493,4 +494,65 @@ async fn upgrade_never_reuses_the_connection_of_an_http_1_0_response() {
         socket.write_all(b"x").await.unwrap();
         expect_bytes(&mut socket, b"x").await;
     }
+}
+
+/// A server of HTTP/2 only. It echoes the WebSockets of RFC 8441 if it offers them, and answers other requests with 426.
+async fn http2_echo(offers_websockets: bool) -> Server {
+    let answer = async |request: http::Request<h2::RecvStream>, mut respond: h2::server::SendResponse<_>| {
+        if request.extensions().get::<h2::ext::Protocol>().is_none() {
+            respond.send_response(http::Response::builder().status(426).body(()).unwrap(), true).unwrap();
+            return;
+        }
+        assert_eq!(request.uri(), "http://hello.localhost/chat");
+        let mut sender = respond.send_response(http::Response::new(()), false).unwrap();
+        sender.send_data(FIRST_FRAME.into(), false).unwrap();
+        let mut receiver = request.into_body();
+        while let Some(Ok(bytes)) = receiver.data().await {
+            sender.send_data(bytes, false).unwrap();
+        }
+    };
+    Server::with_connections(move |stream, _| {
+        Box::pin(async move {
+            let mut builder = h2::server::Builder::new();
+            if offers_websockets {
+                builder.enable_connect_protocol();
+            }
+            let Ok(mut connection) = builder.handshake(stream).await else { return };
+            let mut streams = tokio::task::JoinSet::new();
+            while let Some(Ok((request, respond))) = connection.accept().await {
+                streams.spawn(answer(request, respond));
+            }
+        })
+    })
+    .await
+}
+
+#[tokio::test]
+async fn websocket_reaches_an_h2_backend_by_either_version_of_http() {
+    for server in [echo().await, http2_echo(true).await] {
+        for node in [0, 1] {
+            let (cluster, edge, machine) = cluster(&["iad", "lhr"], node, server.address, H2C).await;
+            let mut stream = TcpStream::connect(edge).await.unwrap();
+            stream.write_all(UPGRADE_REQUEST.as_bytes()).await.unwrap();
+            let head = read_head(&mut stream).await.unwrap().to_lowercase();
+            for line in UPGRADE_RESPONSE.to_lowercase().lines() {
+                assert!(head.contains(line), "{head}");
+            }
+            expect_bytes(&mut stream, FIRST_FRAME).await;
+            stream.write_all(b"\x81\x02hi").await.unwrap();
+            expect_bytes(&mut stream, b"\x81\x02hi").await;
+            assert_eq!(cluster.in_flight(machine), 1);
+            drop(stream);
+            eventually("the WebSocket has ended", || cluster.in_flight(machine) == 0).await;
+        }
+    }
+}
+
+#[tokio::test]
+async fn h2_backend_that_takes_no_upgrade_gets_an_ordinary_request() {
+    let server = http2_echo(false).await;
+    let (_cluster, edge, _) = cluster(&["iad"], 0, server.address, H2C).await;
+    let mut stream = TcpStream::connect(edge).await.unwrap();
+    stream.write_all(UPGRADE_REQUEST.as_bytes()).await.unwrap();
+    assert!(read_head(&mut stream).await.unwrap().contains(" 426 "));
 }

@@ -29,9 +29,9 @@ use crate::worker::upstream::h1_pool::H1Pool;
 const STREAMS: usize = 100;
 /// Bytes of a response that may wait unread. A connection may buffer that much for each of its streams, so
 /// that a client that does not read blocks no other stream.
-const STREAM_WINDOW: u32 = 256 << 10;
+pub(super) const STREAM_WINDOW: u32 = 256 << 10;
 /// Bytes of a request that may be buffered for the Machine.
-const SEND_BUFFER: usize = 64 << 10;
+pub(super) const SEND_BUFFER: usize = 64 << 10;
 /// The trailers of gRPC, which servers do not announce in `Trailer`.
 const GRPC_TRAILERS: HeaderValue =
     HeaderValue::from_static("grpc-status, grpc-message, grpc-status-details-bin");
@@ -129,7 +129,7 @@ impl H2Connection {
 }
 
 #[derive(Debug, Clone)]
-struct Tasks(TaskTracker);
+pub(super) struct Tasks(pub(super) TaskTracker);
 
 impl<F: Future<Output = ()> + Send + 'static> Executor<F> for Tasks {
     fn execute(&self, task: F) {
@@ -266,7 +266,7 @@ impl H2Pool {
 }
 
 /// Converts an HTTP/1.1 request head to HTTP/2 (RFC 9113 section 8.3.1).
-fn to_http2(request: &mut Request<RequestBody>, address: Destination) {
+pub(super) fn to_http2(request: &mut Request<RequestBody>, address: Destination) {
     *request.version_mut() = Version::HTTP_2;
     let headers = request.headers_mut();
     headers.remove(CONNECTION);
