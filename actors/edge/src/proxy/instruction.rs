@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use http::Method;
 use http::header::{CONTENT_ENCODING, CONTENT_TYPE, HeaderMap, HeaderValue};
 use skein_clock as clock;
 use skein_model::cluster_view::{AppView, ClusterView, MachineView};
@@ -28,6 +29,24 @@ pub(crate) fn form(head: &HeaderMap) -> Option<Form> {
         return Some(Form::Header);
     }
     head.get(CONTENT_TYPE).is_some_and(replay::is_instruction_type).then_some(Form::Json)
+}
+
+/// Handles a response to a client's HEAD, and returns whether the request has to be sent again. Such a response lacks the
+/// body of a JSON instruction, so the app is asked for that with a GET. The target of the replay gets a HEAD again.
+pub(crate) fn repeats_head_as_get(
+    request: &mut ProxiedRequest<'_>,
+    form: Option<Form>,
+    response: &mut MachineResponse,
+) -> bool {
+    if request.method == Method::GET {
+        request.method = Method::HEAD;
+        if form.is_none() && !response.source.is_end_stream() {
+            response.source = ResponseSource::Own(None);
+        }
+    } else if form == Some(Form::Json) && request.repeatable().is_replayable {
+        request.method = Method::GET;
+    }
+    request.method == Method::GET
 }
 
 /// Reads an instruction of the Machine `source` and passes it to the routing.

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use http::StatusCode;
+use http::{Method, StatusCode};
 use skein_clock as clock;
 use skein_entropy::Entropy;
 use skein_model::attr;
@@ -57,6 +57,7 @@ pub(crate) async fn route(
     rng: &mut Entropy,
 ) -> Result<(Box<MachineResponse>, RespondingService), Reply> {
     let mut now = started;
+    let is_head = request.method == Method::HEAD;
     loop {
         let step = decide(state, &cluster_view, routing, trace, now, rng);
         match step {
@@ -92,6 +93,10 @@ pub(crate) async fn route(
                 // A 101 response has no body, so only its header can be an instruction.
                 let form = instruction::form(&response.head.headers)
                     .filter(|form| !is_upgraded || *form == Form::Header);
+                if is_head && instruction::repeats_head_as_get(request, form, &mut response) {
+                    cluster_view = state.reader.load();
+                    continue;
+                }
                 let Some(form) = form else {
                     if request.retries_with_weak_tags(response.head.status) {
                         cluster_view = state.reader.load();

@@ -184,7 +184,7 @@ async fn invalid_json_instruction_is_pa03_with_the_reason_only_in_explain() {
 #[tokio::test]
 async fn compressed_or_missing_json_instruction_is_pa03_and_a_header_wins() {
     let answer = |received: &ReceivedRequest| {
-        let mut answer = json(r#"{"region": "lhr"}"#);
+        let mut answer = json(if received.target == "/empty" { "" } else { r#"{"region": "lhr"}"# });
         match received.target.as_str() {
             "/gzip" => answer.headers_mut().insert("content-encoding", "gzip".parse().unwrap()),
             "/both" => answer.headers_mut().insert("fly-replay", "region=nrt".parse().unwrap()),
@@ -195,7 +195,8 @@ async fn compressed_or_missing_json_instruction_is_pa03_and_a_header_wins() {
     let near = Server::with_handler(answer).await;
     let far = Server::with_handler(|_| text(200, "far")).await;
     let (_cluster, edge) = near_and_far(&near, &far).await;
-    for (method, target, code) in [("GET", "/gzip", "PA03"), ("HEAD", "/", "PA03"), ("GET", "/both", "PR01")]
+    for (method, target, code) in
+        [("GET", "/gzip", "PA03"), ("HEAD", "/empty", "PA03"), ("GET", "/both", "PR01")]
     {
         let response = send(edge, request(method, target, "")).await;
         assert_eq!(response.header("skein-error"), Some(code), "{method} {target}");
@@ -252,5 +253,27 @@ async fn truncated_json_instruction_is_pu02() {
         cluster.publish();
         let response = get(cluster.map_shared(0, 80).await, "/").await;
         assert_eq!((response.status, response.header("skein-error")), (502, Some("PU02")), "node {node}");
+    }
+}
+
+#[tokio::test]
+async fn head_is_replayed_by_the_instruction_that_a_get_brings() {
+    for source in [0, 1] {
+        let near = replaying_server(r#"{"app": "files"}"#).await;
+        let far = Server::with_handler(|_| text(200, "far")).await;
+        let mut cluster = TestCluster::new(&["iad", "lhr"]);
+        let app = cluster.app("hello");
+        let files = cluster.app("files");
+        cluster.machine(source, app, near.address, HTTP);
+        cluster.machine(1 - source, files, far.address, HTTP);
+        cluster.publish();
+
+        let response = send(cluster.map_shared(0, 80).await, request("HEAD", "/", "")).await;
+
+        assert_eq!((response.status, response.header("content-length")), (200, Some("3")));
+        let methods =
+            |server: &Server| Vec::from_iter(server.requests().into_iter().map(|request| request.method));
+        assert_eq!(methods(&near), ["HEAD", "GET"]);
+        assert_eq!(methods(&far), ["HEAD"]);
     }
 }
