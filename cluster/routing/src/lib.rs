@@ -9,6 +9,7 @@ pub mod budget;
 pub mod estimate;
 pub mod explain;
 pub mod headers;
+pub mod health;
 pub mod outlier;
 pub mod queue;
 pub mod replay;

@@ -4,14 +4,13 @@ use std::time::{Duration, Instant};
 
 use rustls::pki_types::ServerName;
 use skein_model::machine::{Check, CheckHeader, GoDuration, MachineConfig, READINESS};
+use skein_routing::health::{FAILING_INTERVAL, FIRST_PAUSE, probe_pause};
 
 use crate::error::MachineError;
 
 /// The shortest and the longest interval, timeout and grace period of a check. Others are clamped, except a
 /// grace period of zero.
 pub const TIME_RANGE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
-/// The pause before a process that does not listen yet is probed again; it doubles up to the interval.
-pub const FIRST_PAUSE: Duration = Duration::from_millis(50);
 
 /// The protocol of a probe, and its request.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -202,9 +201,13 @@ const RECONNECT_TIME: Duration = Duration::from_secs(5);
 #[derive(Debug, Clone)]
 pub struct CheckState {
     interval: Duration,
+    decides_routing: bool,
+    /// The number of probes that have failed in a row.
+    failures: u32,
     grace_until: Instant,
     status: Status,
     output: String,
+    /// The pause before a process that does not listen yet is probed again. It doubles each time.
     pause: Duration,
 }
 
@@ -213,6 +216,8 @@ impl CheckState {
     pub fn new(spec: &Spec, now: Instant) -> Self {
         Self {
             interval: spec.interval,
+            decides_routing: spec.routing,
+            failures: 0,
             grace_until: now + spec.grace,
             status: Status::Unknown,
             output: "waiting for the first probe".into(),
@@ -240,22 +245,29 @@ impl CheckState {
         match outcome {
             Ok(output) => {
                 self.status = Status::Passing;
+                self.failures = 0;
                 self.output = output;
             }
             Err(Failure::NotListening(output) | Failure::Unhealthy(output)) => {
                 self.output = output;
+                self.failures = self.failures.saturating_add(1);
                 if now >= self.grace_until {
                     self.status = Status::Critical;
                 }
             }
-            Err(Failure::NotTried) => {}
+            Err(Failure::NotTried) => return FAILING_INTERVAL,
         }
         if !starting_up {
-            return self.interval;
+            return if self.decides_routing {
+                probe_pause(self.interval, self.failures)
+            } else {
+                self.interval
+            };
         }
         // A process that starts gets its traffic as soon as it listens, not an interval later.
         let pause = self.pause;
-        self.pause = (self.pause * 2).min(self.interval);
+        let longest = if self.decides_routing { FAILING_INTERVAL } else { self.interval };
+        self.pause = (self.pause * 2).min(longest);
         pause
     }
 }

@@ -108,6 +108,20 @@ fn a_failure_counts_after_the_grace_period_and_a_pass_counts_at_once() {
     assert_eq!(state.status().0, Status::Passing);
 }
 
+#[test]
+fn failed_check_is_probed_at_once_and_then_every_second() {
+    let spec = service_check(r#"{"type":"http"}"#).unwrap();
+    let pauses_ms = |spec: &Spec| {
+        let mut state = CheckState::new(spec, now());
+        [true, false, false, false, true, false].map(|passes| {
+            let outcome = if passes { Ok("200".into()) } else { Err(Failure::Unhealthy("late".into())) };
+            state.record_probe(now() + spec.grace, outcome).as_millis()
+        })
+    };
+    assert_eq!(pauses_ms(&spec), [15_000, 50, 1_000, 1_000, 15_000, 50]);
+    assert_eq!(pauses_ms(&Spec { routing: false, ..spec }), [15_000; 6]);
+}
+
 proptest! {
     #[test]
     fn after_grace_the_status_is_that_of_the_last_probe_and_pauses_stay_in_bounds(outcomes: Vec<(bool, bool)>) {
