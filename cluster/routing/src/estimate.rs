@@ -104,6 +104,17 @@ impl Estimate {
         self.outlier.record_request(state_ms, now_ms);
     }
 
+    /// Records that the body of a request that was sent at `sent_ms` still arrives, so that the Machine owes no response
+    /// yet. A call of [`Self::record_upload_end`] has to follow.
+    pub fn record_upload(&self, sent_ms: u64) {
+        self.outlier.pause_wait(sent_ms);
+    }
+
+    /// Records that such a request waits for the Machine again. It counts as sent at `now_ms`.
+    pub fn record_upload_end(&self, now_ms: u64) {
+        self.outlier.begin_wait(now_ms);
+    }
+
     /// Records the response to a request that was sent at `sent_ms`. The response body may still be on its
     /// way.
     pub fn record_response(&self, sent_ms: u64, now_ms: u64) {

@@ -8,25 +8,29 @@
 //! others avoid it, for at most [`STALL_EJECTION`]. Otherwise a burst of requests would fail and use up the
 //! app's retry budget.
 //!
-//! *Responses.* A Machine stalls when at least [`MIN_WAITING`] requests wait and it has sent no response for
-//! [`STALL`] and for ten times its usual response time. Until the Machine has answered [`MIN_RESPONSES`] requests,
-//! its usual response time is unknown. The Machine is then only *silent*: other Machines of its region are
-//! preferred, but it is not ejected. Clients that disconnected after such a silence count as waiting until the
-//! Machine responds, or only for [`STALL_EJECTION`] while no other request waits. A client that repeats its
-//! request therefore reaches the silent Machine at most twice.
+//! *Responses.* A Machine is suspected when at least [`MIN_WAITING`] requests wait and it has sent no response for
+//! [`STALL`] and for ten times its usual response time. A request whose body still arrives does not wait, and one that
+//! was given up after such a silence counts until the Machine responds.
+//!
+//! The waiting requests may be long polls, so the next request tests the Machine, and others avoid it only while the
+//! test is unanswered. The test can be a long poll too. Another one follows after [`FIRST_EJECTION`], and each further
+//! one after twice the time, up to [`STALL_EJECTION`].
+//!
+//! Until the Machine has answered [`MIN_RESPONSES`] requests, its usual response time is unknown. The Machine is then
+//! only *silent*: other Machines of its region are preferred, but it is not ejected.
 //!
 //! A response, or the next change of the Machine's state, ends the ejection.
 
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
 
-/// How long the first failure to connect ejects a Machine.
+/// How long the first failure to connect, or the first unanswered test, ejects a Machine.
 pub const FIRST_EJECTION: Duration = Duration::from_secs(1);
 /// The longest ejection after failures to connect.
 pub const MAX_EJECTION: Duration = Duration::from_secs(30);
 /// The shortest time without a response that counts as a stall.
 pub const STALL: Duration = Duration::from_millis(750);
-/// How long a stalled Machine stays ejected before the next request tries it.
+/// The longest time for which a stalled Machine stays ejected before the next request tests it.
 pub const STALL_EJECTION: Duration = Duration::from_secs(5);
 /// The minimum number of waiting requests for a stall.
 pub const MIN_WAITING: u32 = 2;
@@ -52,10 +56,14 @@ pub struct Outlier {
     /// Number of responses, up to [`MIN_RESPONSES`].
     responses: AtomicU32,
     ejected_until_ms: AtomicU64,
-    /// Number of clients that disconnected after an unusual silence, since the last response.
+    /// Number of requests that were given up after an unusual silence, since the last response.
     abandoned: AtomicU32,
-    /// When the last of these clients disconnected.
-    abandoned_ms: AtomicU64,
+    /// Number of requests that have tested the Machine since the last response.
+    tests: AtomicU32,
+    /// When the last of them was sent.
+    tested_ms: AtomicU64,
+    /// Until this time, requests avoid the Machine if it is suspected.
+    next_test_ms: AtomicU64,
     /// Number of consecutive failures to connect.
     failures: AtomicU32,
 }
@@ -63,6 +71,27 @@ pub struct Outlier {
 impl Outlier {
     pub fn record_request(&self, state_ms: u64, now_ms: u64) {
         self.reset_on_new_state(state_ms);
+        // A client that has given up may be repeating its request.
+        let is_test = self.is_suspected(now_ms) || self.abandoned.load(Ordering::Relaxed) > 0;
+        if is_test && now_ms >= self.next_test_ms.load(Ordering::Relaxed) {
+            let pause = doubled(self.tests.fetch_add(1, Ordering::Relaxed)).min(STALL_EJECTION);
+            self.tested_ms.store(now_ms, Ordering::Relaxed);
+            self.next_test_ms.store(now_ms + pause.as_millis() as u64, Ordering::Relaxed);
+        }
+        self.begin_wait(now_ms);
+    }
+
+    /// Records that a request that was sent at `sent_ms` waits for its client's body, and not for the Machine. A call of
+    /// [`Self::begin_wait`] has to precede its end.
+    pub fn pause_wait(&self, sent_ms: u64) {
+        self.waiting.fetch_sub(1, Ordering::AcqRel);
+        if self.tested_ms.load(Ordering::Relaxed) == sent_ms {
+            self.next_test_ms.store(0, Ordering::Relaxed);
+        }
+    }
+
+    /// Records that a request waits for the Machine from now on.
+    pub fn begin_wait(&self, now_ms: u64) {
         if self.waiting.fetch_add(1, Ordering::AcqRel) == 0 {
             self.silent_since_ms.store(now_ms, Ordering::Relaxed);
         }
@@ -85,6 +114,7 @@ impl Outlier {
         }
         // Load first: a store on every request would take the cache line from other cores.
         let is_clean = self.abandoned.load(Ordering::Relaxed) == 0
+            && self.tests.load(Ordering::Relaxed) == 0
             && self.ejected_until_ms.load(Ordering::Relaxed) == 0
             && self.failures.load(Ordering::Relaxed) == 0;
         if !is_clean {
@@ -94,29 +124,31 @@ impl Outlier {
 
     /// Records that a request ended without a response.
     pub fn record_missing_response(&self, now_ms: u64) {
-        if self.is_stalled(now_ms) {
-            // Keep the Machine ejected after the waiting requests have timed out.
-            self.ejected_until_ms.fetch_max(now_ms + STALL_EJECTION.as_millis() as u64, Ordering::Relaxed);
-        }
-        self.waiting.fetch_sub(1, Ordering::AcqRel);
+        self.end_wait(now_ms, self.is_suspected(now_ms));
     }
 
     /// Records that the client of a request that was sent at `sent_ms` disconnected before the response.
     pub fn record_client_disconnect(&self, now_ms: u64, sent_ms: u64) {
         let since = self.silent_since_ms.load(Ordering::Relaxed).max(sent_ms);
-        if self.is_unusual(now_ms.saturating_sub(since)) {
-            self.abandoned_ms.store(now_ms, Ordering::Relaxed);
+        self.end_wait(now_ms, self.is_unusual(now_ms.saturating_sub(since)));
+    }
+
+    fn end_wait(&self, now_ms: u64, was_overdue: bool) {
+        if was_overdue {
             self.abandoned.fetch_add(1, Ordering::Relaxed);
+            // The client's next request must not be the next test.
+            if self.tests.load(Ordering::Relaxed) > 0 {
+                self.next_test_ms.store(now_ms + STALL_EJECTION.as_millis() as u64, Ordering::Relaxed);
+            }
         }
-        self.record_missing_response(now_ms);
+        self.waiting.fetch_sub(1, Ordering::AcqRel);
     }
 
     /// Records that a connection to the Machine failed.
     pub fn record_connect_failure(&self, state_ms: u64, now_ms: u64) {
         self.reset_on_new_state(state_ms);
         let failures = self.failures.fetch_add(1, Ordering::Relaxed);
-        let ejection =
-            FIRST_EJECTION.saturating_mul(1u32.checked_shl(failures).unwrap_or(u32::MAX)).min(MAX_EJECTION);
+        let ejection = doubled(failures).min(MAX_EJECTION);
         self.ejected_until_ms.fetch_max(now_ms + ejection.as_millis() as u64, Ordering::Relaxed);
     }
 
@@ -132,8 +164,7 @@ impl Outlier {
         (is_probed && self.silence_ms(now_ms) < STALL_EJECTION.as_millis() as u64) || self.is_stalled(now_ms)
     }
 
-    /// Whether requests to the Machine are unanswered for an unusually long time, or clients recently gave up after
-    /// such a time.
+    /// Whether the Machine is suspected, and has not answered a recent test.
     pub fn is_silent(&self, state_ms: u64, now_ms: u64) -> bool {
         self.state_ms.load(Ordering::Relaxed) == state_ms && self.has_overdue_responses(now_ms)
     }
@@ -149,6 +180,8 @@ impl Outlier {
     fn reset(&self) {
         self.failures.store(0, Ordering::Relaxed);
         self.abandoned.store(0, Ordering::Relaxed);
+        self.tests.store(0, Ordering::Relaxed);
+        self.next_test_ms.store(0, Ordering::Relaxed);
         self.ejected_until_ms.store(0, Ordering::Relaxed);
     }
 
@@ -157,18 +190,13 @@ impl Outlier {
     }
 
     fn has_overdue_responses(&self, now_ms: u64) -> bool {
-        let waiting = self.waiting.load(Ordering::Relaxed);
+        now_ms < self.next_test_ms.load(Ordering::Relaxed) && self.is_suspected(now_ms)
+    }
+
+    fn is_suspected(&self, now_ms: u64) -> bool {
         let abandoned = self.abandoned.load(Ordering::Relaxed);
-        if abandoned == 0 {
-            return waiting >= MIN_WAITING && self.is_unusual(self.silence_ms(now_ms));
-        }
-        let since = now_ms.saturating_sub(self.abandoned_ms.load(Ordering::Relaxed));
-        if abandoned >= MIN_WAITING && since < STALL_EJECTION.as_millis() as u64 {
-            return true;
-        }
-        waiting > 0
-            && waiting.saturating_add(abandoned) >= MIN_WAITING
-            && self.is_unusual(self.silence_ms(now_ms))
+        let unanswered = self.waiting.load(Ordering::Relaxed).saturating_add(abandoned);
+        abandoned >= MIN_WAITING || (unanswered >= MIN_WAITING && self.is_unusual(self.silence_ms(now_ms)))
     }
 
     fn silence_ms(&self, now_ms: u64) -> u64 {
@@ -179,6 +207,11 @@ impl Outlier {
         let usual = self.usual_ms.load(Ordering::Relaxed);
         silence_ms > (STALL.as_millis() as u64).max(usual * UNUSUAL_FACTOR)
     }
+}
+
+/// [`FIRST_EJECTION`], doubled this many times.
+fn doubled(times: u32) -> Duration {
+    FIRST_EJECTION.saturating_mul(1u32.checked_shl(times).unwrap_or(u32::MAX))
 }
 
 #[cfg(test)]
@@ -258,25 +291,51 @@ mod tests {
     }
 
     #[test]
-    fn stalled_machine_is_ejected_and_tried_again_later() {
+    fn machine_that_hangs_gets_only_its_tests() {
+        let machine = machine_with_known_response_time();
+        let mut sent = Vec::new();
+        for now in (1_000..20_000).step_by(500) {
+            if !machine.is_ejected(STATE_MS, now) {
+                machine.record_request(STATE_MS, now);
+                sent.push(now);
+            }
+        }
+        assert_eq!(sent, [1_000, 1_500, 2_000, 3_000, 5_000, 9_000, 14_000, 19_000]);
+        sent.iter().for_each(|_| machine.record_missing_response(20_000));
+        assert!(machine.is_ejected(STATE_MS, 24_999) && !machine.is_ejected(STATE_MS, 25_000));
+        machine.record_request(STATE_MS, 25_000);
+        assert!(machine.is_ejected(STATE_MS, 25_000), "requests that have timed out still count");
+        machine.record_response(25_010, 10);
+        assert!(!machine.is_ejected(STATE_MS, 25_010));
+    }
+
+    #[test]
+    fn machine_with_long_polls_gets_each_ordinary_request() {
         let machine = machine_with_known_response_time();
         machine.record_request(STATE_MS, 1_000);
-        assert!(!machine.is_ejected(STATE_MS, 9_000), "a single request may be a slow one");
-        machine.record_request(STATE_MS, 1_100);
-        assert!(!machine.is_ejected(STATE_MS, 1_750) && machine.is_ejected(STATE_MS, 1_751));
-        machine.record_missing_response(2_000);
-        machine.record_missing_response(2_000);
-        assert!(
-            machine.is_ejected(STATE_MS, 6_999) && !machine.is_ejected(STATE_MS, 7_000),
-            "a later request probes the Machine"
-        );
-        machine.record_request(STATE_MS, 7_000);
-        machine.record_request(STATE_MS, 7_000);
-        machine.record_response(7_010, 10);
-        assert!(
-            !machine.is_ejected(STATE_MS, 7_700) && !machine.is_ejected(STATE_MS, 20_000),
-            "a single request waits"
-        );
+        machine.record_request(STATE_MS, 1_000);
+        for now in [3_000, 3_002, 9_000, 60_000] {
+            assert!(!machine.is_ejected(STATE_MS, now) && !machine.is_silent(STATE_MS, now));
+            machine.record_request(STATE_MS, now);
+            machine.record_response(now + 1, 1);
+        }
+    }
+
+    #[test]
+    fn upload_neither_waits_nor_tests() {
+        let machine = machine_with_known_response_time();
+        let upload = |now| {
+            machine.record_request(STATE_MS, now);
+            machine.pause_wait(now);
+        };
+        upload(1_000);
+        upload(1_000);
+        assert!(!machine.is_suspected(9_000));
+        machine.begin_wait(9_000);
+        machine.begin_wait(9_000);
+        assert!(!machine.is_suspected(9_750) && machine.is_suspected(9_751));
+        upload(10_000);
+        assert!(!machine.is_ejected(STATE_MS, 10_001));
     }
 
     #[test]
@@ -284,6 +343,7 @@ mod tests {
         let machine = machine_with_known_response_time();
         machine.record_request(STATE_MS, 1_000);
         machine.record_request(STATE_MS, 1_000);
+        machine.record_request(STATE_MS, 5_000);
         assert!(machine.is_ejected(STATE_MS, 5_000));
         machine.record_response(5_001, 4_000);
         assert!(!machine.is_ejected(STATE_MS, 5_002), "the response ended the ejection");
@@ -314,7 +374,7 @@ mod tests {
         );
         assert!(!machine.is_ejected(STATE_MS, 12_000), "its usual response time is not known");
         machine.record_request(STATE_MS, 16_000);
-        assert!(!machine.is_silent(STATE_MS, 16_700) && machine.is_silent(STATE_MS, 16_751));
+        assert!(machine.is_silent(STATE_MS, 16_000), "other requests avoid the Machine during the test");
         machine.record_response(16_800, 800);
         assert!(!machine.is_silent(STATE_MS, 16_800) && !machine.is_silent(STATE_MS, 60_000));
         // Other requests were answered meanwhile.
@@ -334,7 +394,7 @@ mod tests {
         }
         machine.record_request(STATE_MS, 1_000);
         machine.record_request(STATE_MS, 1_000);
-        machine.record_request(STATE_MS, 1_000);
+        machine.record_request(STATE_MS, 60_000);
         assert!(
             !machine.is_ejected(STATE_MS, 60_000) && machine.is_silent(STATE_MS, 60_000),
             "its requests may take long"
@@ -352,7 +412,9 @@ mod tests {
         }
         machine.record_request(STATE_MS, 300_000);
         machine.record_request(STATE_MS, 300_000);
+        machine.record_request(STATE_MS, 330_000);
         assert!(!machine.is_ejected(STATE_MS, 330_000), "its usual response takes 5 s");
+        machine.record_request(STATE_MS, 360_000);
         assert!(machine.is_ejected(STATE_MS, 360_000));
     }
 }

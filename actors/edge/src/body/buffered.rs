@@ -327,6 +327,26 @@ impl<B: Body<Data = Bytes> + Unpin> BufferedBody<B> {
         }
     }
 
+    /// Tells `report` at each interval whether the body still arrives: it waits for its client, or has moved on. That
+    /// does not hold for a body that its Machine does not read. Ends with the body.
+    pub(crate) fn follow_upload<R: FnMut(bool)>(
+        &self,
+        interval: Duration,
+        mut report: R,
+    ) -> impl Future<Output = ()> + use<B, R> {
+        let body = Self(Arc::clone(&self.0));
+        async move {
+            loop {
+                tokio::time::sleep(interval).await;
+                if body.0.with(|state| state.ended || state.source.is_end_stream()) {
+                    return report(false);
+                }
+                let waits_for_client = body.0.with(|state| state.waits_for_client);
+                report(waits_for_client || body.time_since_last_frame() < interval);
+            }
+        }
+    }
+
     pub(crate) fn time_since_last_frame(&self) -> Duration {
         Duration::from_millis(
             clock::monotonic_ms().saturating_sub(self.0.last_frame_ms.load(Ordering::Relaxed)),

@@ -1,8 +1,10 @@
 //! Routes an HTTP request to a Machine: performs the steps that [`skein_routing::routing`] decides, until a
 //! Machine responds or the routing gives up.
 
+use std::future::poll_fn;
+use std::pin::pin;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use http::{Method, StatusCode};
 use skein_clock as clock;
@@ -23,6 +25,9 @@ use crate::proxy::state::ProxyState;
 use crate::proxy::{idle_timeout, instruction, waiting};
 use crate::shared::estimates::InFlight;
 use crate::shared::trace::Trace;
+
+/// How often an attempt checks whether its request's body still arrives. Well below [`skein_routing::outlier::STALL`].
+const UPLOAD_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The service that responded, and the configuration of its Machine.
 pub(crate) struct RespondingService {
@@ -64,7 +69,21 @@ pub(crate) async fn route(
             Step::Attempt(target) => {
                 let mut in_flight =
                     state.estimates.record_sent(&target.machine, &cluster_view, clock::monotonic_ms_at(now));
-                let outcome = attempt(state, &cluster_view, request, &target, routing, trace, now).await;
+                let outcome = {
+                    let report = |is_uploading| in_flight.set_uploading(is_uploading);
+                    // Boxed: most requests have no body.
+                    let mut upload = request
+                        .body
+                        .as_ref()
+                        .map(|body| Box::pin(body.follow_upload(UPLOAD_INTERVAL, report)));
+                    let mut attempt =
+                        pin!(attempt(state, &cluster_view, request, &target, routing, trace, now));
+                    poll_fn(|cx| {
+                        upload.take_if(|upload| upload.as_mut().poll(cx).is_ready());
+                        attempt.as_mut().poll(cx)
+                    })
+                    .await
+                };
                 let sent_at = std::mem::replace(&mut now, clock::now());
                 let mut response = match outcome {
                     Outcome::Answered(response) => response,

@@ -46,7 +46,7 @@ impl SharedEstimates {
     ) -> InFlight {
         let estimate = self.of(machine.record.id, cluster_view);
         estimate.record_sent(machine.state_ms, now_ms);
-        InFlight { estimate, sent_ms: now_ms, ended: AttemptEnd::Abandoned }
+        InFlight { estimate, sent_ms: now_ms, ended: AttemptEnd::Abandoned, is_uploading: false }
     }
 }
 
@@ -57,6 +57,7 @@ pub(crate) struct InFlight {
     estimate: Arc<Estimate>,
     sent_ms: u64,
     ended: AttemptEnd,
+    is_uploading: bool,
 }
 
 impl InFlight {
@@ -64,9 +65,23 @@ impl InFlight {
         &self.estimate
     }
 
+    /// Records whether the request's body still arrives.
+    pub(crate) fn set_uploading(&mut self, is_uploading: bool) {
+        if std::mem::replace(&mut self.is_uploading, is_uploading) == is_uploading {
+            return;
+        }
+        if is_uploading {
+            self.estimate.record_upload(self.sent_ms);
+        } else {
+            self.sent_ms = clock::monotonic_ms();
+            self.estimate.record_upload_end(self.sent_ms);
+        }
+    }
+
     /// Records a response, with the number of requests in flight at the Machine. The request ends when this
     /// value is dropped.
     pub(crate) fn record_response(&mut self, load: u32, now_ms: u64) {
+        self.set_uploading(false);
         self.estimate.record_worker_count(load, now_ms);
         if self.ended != AttemptEnd::Answered {
             self.estimate.record_response(self.sent_ms, now_ms);
@@ -82,6 +97,7 @@ impl InFlight {
 
 impl Drop for InFlight {
     fn drop(&mut self) {
+        self.set_uploading(false);
         // Skip the clock, which costs more than the rest: the time of the response is known already.
         let now_ms = if self.ended == AttemptEnd::Answered { 0 } else { clock::monotonic_ms() };
         self.estimate.record_end(self.ended, self.sent_ms, now_ms);

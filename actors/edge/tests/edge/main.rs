@@ -29,6 +29,7 @@ mod idle_connections;
 mod idle_timeout;
 mod interim;
 mod long_links;
+mod long_requests;
 mod pg_tls;
 mod pool;
 mod proxy_proto;
