@@ -9,11 +9,17 @@ use skein_clock as clock;
 use skein_cluster::{ClusterViewReader, LocalMachine};
 use skein_model::MachineId;
 use skein_model::machine::MachineState;
-use skein_routing::autostop::stop::{MachineActivity, StopRefusal, check_stop};
+use skein_routing::autostop::stop::{
+    MachineActivity, Running, StopRefusal, WithdrawalStep, check_stop, withdrawal_step,
+};
 use skein_routing::autostop::{IdleAction, can_autostart, stop};
+use tokio_util::task::TaskTracker;
 
 use crate::error::MachineError;
 use crate::machines::Machines;
+
+/// How often a withdrawn Machine is checked.
+const WITHDRAWAL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Why a Machine was not started for traffic.
 #[derive(Debug, thiserror::Error)]
@@ -61,6 +67,8 @@ struct ActivityTracker {
     /// The time of the last observation of all Machines.
     last: Option<Instant>,
     machines: BTreeMap<MachineId, Activity>,
+    /// When Machines last returned from a withdrawal.
+    returned: BTreeMap<MachineId, Instant>,
 }
 
 /// Starts and stops the Machines of this node for traffic. Clones share their state.
@@ -70,13 +78,14 @@ pub struct LocalAutostop {
     reader: ClusterViewReader,
     interval: Duration,
     tracker: Arc<Mutex<ActivityTracker>>,
+    withdrawals: TaskTracker,
 }
 
 impl LocalAutostop {
     /// A Machine that was started within `interval` is not stopped, nor is the last one of its group that was
     /// used within it.
     pub fn new(machines: Machines, reader: ClusterViewReader, interval: Duration) -> Self {
-        Self { machines, reader, interval, tracker: Arc::default() }
+        Self { machines, reader, interval, tracker: Arc::default(), withdrawals: TaskTracker::new() }
     }
 
     /// Starts a Machine because traffic needs it. A Machine that runs or already starts is not an error.
@@ -87,7 +96,10 @@ impl LocalAutostop {
         }
         #[expect(clippy::wildcard_enum_match_arm, reason = "from no other state does traffic start it")]
         match local.state {
-            MachineState::Started | MachineState::Starting => Ok(()),
+            MachineState::Started | MachineState::Starting => {
+                self.return_to_service(id);
+                Ok(())
+            }
             MachineState::Stopped | MachineState::Suspended => {
                 tracing::info!(machine = %id, "traffic starts a Machine");
                 self.machines.autostart(id).await?;
@@ -97,18 +109,61 @@ impl LocalAutostop {
         }
     }
 
-    /// Stops or suspends a Machine that seems to be idle, unless it is needed.
+    /// Stops or suspends an excess Machine, unless it is needed. With requests in flight it is only withdrawn when this
+    /// returns.
     pub async fn stop_or_suspend(&self, id: MachineId, requested: IdleAction) -> Result<(), AutostopError> {
         let now = clock::now();
         let local = self.machines.local(id).filter(|local| local.state == MachineState::Started);
         let local = local.ok_or(StopRefusal::NotRunning)?;
-        let cluster_view = self.reader.load();
-        let app = cluster_view.apps.get(&local.app).ok_or(StopRefusal::NotRunning)?;
         let own = self.activity(&local, now);
-        let groups =
+        let action = check_stop(id, &self.running_in_group(&local), own)?.min(requested);
+        if own.in_flight == 0 {
+            return Ok(self.carry_out(id, action).await?);
+        }
+        if self.machines.set_withdrawn(id, true) {
+            tracing::info!(machine = %id, "an excess Machine gets no more requests");
+            self.withdrawals.spawn(self.clone().finish_withdrawal(local, action));
+        }
+        Ok(())
+    }
+
+    async fn finish_withdrawal(self, local: Arc<LocalMachine>, action: IdleAction) {
+        let id = local.id;
+        let began = clock::now();
+        while self.machines.is_withdrawn(id) {
+            match withdrawal_step(id, &self.running_in_group(&local), in_flight(&local), clock::now() - began)
+            {
+                WithdrawalStep::Wait => tokio::time::sleep(WITHDRAWAL_INTERVAL).await,
+                WithdrawalStep::Return => break,
+                WithdrawalStep::Stop => {
+                    if let Err(error) = self.carry_out(id, action).await {
+                        tracing::warn!(machine = %id, %error, "an excess Machine was not stopped");
+                    }
+                    break;
+                }
+            }
+        }
+        self.return_to_service(id);
+    }
+
+    /// Ends the withdrawal of a Machine, if there is one. That counts as a start, so another Machine is withdrawn next.
+    fn return_to_service(&self, id: MachineId) {
+        if self.machines.set_withdrawn(id, false) {
+            tracing::info!(machine = %id, "a Machine gets requests again instead of stopping");
+            self.with(|tracker| tracker.returned.insert(id, clock::now()));
+        }
+    }
+
+    /// The Machines of the same app, region and process group that take requests.
+    fn running_in_group(&self, local: &LocalMachine) -> Vec<Running> {
+        let cluster_view = self.reader.load();
+        let Some(app) = cluster_view.apps.get(&local.app) else { return Vec::new() };
+        let mut groups =
             stop::running(app, self.machines.region(), &cluster_view, |machine| self.in_flight(machine));
-        let running = groups.get(&local.config.process_group()).ok_or(StopRefusal::NotRunning)?;
-        let action = check_stop(id, running, own)?.min(requested);
+        groups.remove(&local.config.process_group()).unwrap_or_default()
+    }
+
+    async fn carry_out(&self, id: MachineId, action: IdleAction) -> Result<(), MachineError> {
         tracing::info!(machine = %id, rest = ?action, "an idle Machine is stopped or suspended");
         match action {
             IdleAction::Suspend => match self.machines.autosuspend(id).await {
@@ -120,8 +175,7 @@ impl LocalAutostop {
             },
             IdleAction::Stop => {}
         }
-        self.machines.autostop(id).await?;
-        Ok(())
+        self.machines.autostop(id).await
     }
 
     /// The number of requests in flight at a Machine of this node; 0 for Machines of other nodes.
@@ -132,11 +186,12 @@ impl LocalAutostop {
     fn activity(&self, local: &LocalMachine, now: Instant) -> MachineActivity {
         let is_interval_over = |since: Instant| now.saturating_duration_since(since) >= self.interval;
         let activity = self.with(|tracker| tracker.observe(local, now));
+        let returned = self.with(|tracker| tracker.returned.get(&local.id).copied());
         MachineActivity {
-            // The node does not know when a client of a UDP service has finished.
-            in_flight: in_flight(local)
-                + u32::from(activity.datagrams.1.is_some_and(|last| !is_interval_over(last))),
-            settled: is_interval_over(local.since),
+            in_flight: in_flight(local),
+            soft_limit: local.config.services.iter().map(|service| service.limits().soft).min().unwrap_or(0),
+            has_datagrams: activity.datagrams.1.is_some_and(|last| !is_interval_over(last)),
+            settled: is_interval_over(local.since) && returned.is_none_or(is_interval_over),
             quiet: is_interval_over(activity.quiet_since),
         }
     }
@@ -148,6 +203,7 @@ impl LocalAutostop {
         self.with(|tracker| {
             let paused = was_paused(tracker.last.replace(now), now, self.interval);
             tracker.machines.retain(|id, _| locals.contains_key(id) && !paused);
+            tracker.returned.retain(|id, _| locals.contains_key(id));
             for local in locals.values() {
                 tracker.observe(local, now);
             }

@@ -61,6 +61,15 @@ impl Machines {
         self.call(id, Call::Start(Source::Proxy)).await.map(drop)
     }
 
+    /// Tells edges to send a started Machine no more requests, or to send them again. Returns whether this is a change.
+    pub(crate) fn set_withdrawn(&self, id: MachineId, is_withdrawn: bool) -> bool {
+        self.shared.table.set_withdrawn(id, is_withdrawn)
+    }
+
+    pub(crate) fn is_withdrawn(&self, id: MachineId) -> bool {
+        self.shared.table.is_withdrawn(id)
+    }
+
     /// Does the same as [`Self::stop`] for autostop.
     pub(crate) async fn autostop(&self, id: MachineId) -> Result<(), MachineError> {
         self.call(id, Call::Stop(Source::Proxy, StopOptions::default())).await.map(drop)

@@ -4,7 +4,7 @@
 //! The proxy, the API and gossip read without the mutex of the table. The Machines' actors, the load sampler
 //! and autostop take it for a few map operations, and never hold it across an await.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::atomic::AtomicI32;
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -63,6 +63,8 @@ struct Inner {
     publisher: LocalPublisher,
     locals: OrdMap<MachineId, Arc<LocalMachine>>,
     loads: BTreeMap<MachineId, LoadClass>,
+    /// The started Machines whose records say `stopping`, because autostop waits for their requests.
+    withdrawn: BTreeSet<MachineId>,
     /// The destroyed Machines that are kept, the oldest first.
     destroyed: VecDeque<MachineId>,
 }
@@ -76,6 +78,7 @@ impl MachineTable {
                 publisher,
                 locals: OrdMap::new(),
                 loads: BTreeMap::new(),
+                withdrawn: BTreeSet::new(),
                 destroyed: VecDeque::new(),
             }),
         }
@@ -127,18 +130,13 @@ impl MachineTable {
     pub(crate) fn publish(&self, entry: &Entry, view: MachineStatus, local: Option<LocalMachine>) {
         let id = view.stored.id;
         self.with(|inner| {
+            if view.stored.state != MachineState::Started {
+                inner.withdrawn.remove(&id);
+            }
             match local {
                 Some(local) => {
                     inner.locals.insert(id, Arc::new(local));
-                    let load = inner.loads.get(&id).copied().unwrap_or(LoadClass::BelowSoft);
-                    let record = record(&view, load);
-                    self.records.send_if_modified(|records| {
-                        let changed = records.get(&id) != Some(&record);
-                        if changed {
-                            records.insert(id, record);
-                        }
-                        changed
-                    });
+                    self.publish_record(inner, &view);
                 }
                 None => {
                     inner.locals.remove(&id);
@@ -157,6 +155,40 @@ impl MachineTable {
             inner.publisher.publish(inner.locals.clone());
             entry.view.send_replace(Arc::new(view));
         });
+    }
+
+    fn publish_record(&self, inner: &Inner, view: &MachineStatus) {
+        let id = view.stored.id;
+        let mut record = record(view, inner.loads.get(&id).copied().unwrap_or(LoadClass::BelowSoft));
+        if inner.withdrawn.contains(&id) {
+            record.state = MachineState::Stopping;
+        }
+        self.records.send_if_modified(|records| {
+            let changed = records.get(&id) != Some(&record);
+            if changed {
+                records.insert(id, record);
+            }
+            changed
+        });
+    }
+
+    /// Withdraws a started Machine from service, or returns it. Any change of its state also ends the withdrawal. Returns
+    /// whether this is a change.
+    pub(crate) fn set_withdrawn(&self, id: MachineId, is_withdrawn: bool) -> bool {
+        self.with(|inner| {
+            let view = self.entry(id).map(|entry| Arc::clone(&entry.view.borrow()));
+            let Some(view) = view.filter(|view| view.stored.state == MachineState::Started) else {
+                return false;
+            };
+            let has_changed =
+                if is_withdrawn { inner.withdrawn.insert(id) } else { inner.withdrawn.remove(&id) };
+            self.publish_record(inner, &view);
+            has_changed
+        })
+    }
+
+    pub(crate) fn is_withdrawn(&self, id: MachineId) -> bool {
+        self.with(|inner| inner.withdrawn.contains(&id))
     }
 
     pub(crate) fn set_load(&self, id: MachineId, load: LoadClass) {

@@ -182,6 +182,32 @@ async fn idle_machines_stop_and_busy_ones_stop_after_their_last_request() {
     assert_eq!(stops.last(), Some(&"proxy"), "{:?}", machine.events);
 }
 
+/// Returns a withdrawn Machine with its request, and the other Machine of its group.
+async fn with_withdrawn_machine() -> (World, MachineId, Permit, MachineId) {
+    let world = World::paused(Node::new().await, Vec::new());
+    let excess = world.machine(json!({"autostop": "stop"})).await;
+    let other = world.machine(json!({"autostop": "off"})).await;
+    let request = world.request(excess);
+    world.resume.notify_one();
+    world.node.wait_for_record(excess, |record| record.state == MachineState::Stopping).await;
+    assert_eq!(world.state(excess), Started, "a request is in flight");
+    (world, excess, request, other)
+}
+
+#[tokio::test]
+async fn excess_machine_leaves_service_and_stops_after_its_requests() {
+    let (world, excess, request, _) = with_withdrawn_machine().await;
+    drop(request);
+    world.node.wait_for_state(excess, Stopped).await;
+}
+
+#[tokio::test]
+async fn withdrawn_machine_returns_when_the_other_one_stops() {
+    let (world, excess, _request, other) = with_withdrawn_machine().await;
+    world.node.machines.stop(other, None, None).await.unwrap();
+    world.node.wait_for_record(excess, |record| record.routable()).await;
+}
+
 #[tokio::test]
 async fn min_machines_running_are_kept_running() {
     let world = World::new(Vec::new()).await;

@@ -5,8 +5,12 @@
 //!
 //! Each process group is judged separately, because Machines of another group serve other services. Machines that take
 //! no requests now (cordoned, unhealthy, or on a node that is draining or dead) are neither counted nor stopped.
+//!
+//! Under steady traffic no Machine is ever idle, because the balancer spreads the requests. So an excess Machine is
+//! first *withdrawn*: gossip reports it as `stopping`, and it stops when its requests have ended ([`withdrawal_step`]).
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use skein_model::cluster_view::{AppView, ClusterView, MachineView};
 use skein_model::id::{MachineId, NodeNumber, ProcessGroup};
@@ -15,6 +19,9 @@ use skein_model::machine::MachineState;
 use skein_model::region::RegionCode;
 
 use crate::autostop::{IdleAction, idle_action, min_running, node_can_act};
+
+/// How long the requests of a withdrawn Machine may take. After that it returns to service.
+pub const MAX_WITHDRAWAL: Duration = Duration::from_secs(120);
 
 /// A Machine that runs and takes requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -79,6 +86,10 @@ fn minimum(running: &[Running]) -> usize {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct MachineActivity {
     pub in_flight: u32,
+    /// The lowest soft limit of its services.
+    pub soft_limit: u32,
+    /// Whether it had datagrams within the last autostop interval. The node does not know when their clients have finished.
+    pub has_datagrams: bool,
     /// Whether the Machine has been running for at least one autostop interval.
     pub settled: bool,
     /// Whether the Machine has been without requests for at least one autostop interval.
@@ -106,7 +117,7 @@ pub enum StopRefusal {
 }
 
 /// The final decision of the Machine's own node. `running` holds the running Machines of the same app, region and
-/// process group, as this node knows them.
+/// process group, as this node knows them. A Machine with requests in flight has to be withdrawn first.
 pub fn check_stop(
     id: MachineId,
     running: &[Running],
@@ -114,7 +125,10 @@ pub fn check_stop(
 ) -> Result<IdleAction, StopRefusal> {
     let machine = running.iter().find(|machine| machine.id == id).ok_or(StopRefusal::NotRunning)?;
     let idle_action = machine.idle_action.ok_or(StopRefusal::NotAllowed)?;
-    if own.in_flight > 0 {
+    // The Machines have about the same load, and the others must be able to take this one's below their soft limits.
+    let count = running.len() as u64;
+    let others_have_room = u64::from(own.in_flight) * count < u64::from(own.soft_limit) * (count - 1);
+    if own.has_datagrams || (own.in_flight > 0 && !others_have_room) {
         return Err(StopRefusal::Busy);
     }
     if !own.settled {
@@ -127,6 +141,34 @@ pub fn check_stop(
         return Err(StopRefusal::BelowMinimum);
     }
     Ok(idle_action)
+}
+
+/// What the node of a withdrawn Machine does next.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum WithdrawalStep {
+    /// Requests are in flight.
+    Wait,
+    Stop,
+    /// The Machine is needed again, or its requests take too long.
+    Return,
+}
+
+/// Decides about a Machine that was withdrawn `elapsed` ago. `running` is as for [`check_stop`], and may still list it.
+pub fn withdrawal_step(
+    id: MachineId,
+    running: &[Running],
+    in_flight: u32,
+    elapsed: Duration,
+) -> WithdrawalStep {
+    let mut others = running.iter().filter(|machine| machine.id != id);
+    let is_needed = others.clone().count() < minimum(running) || others.all(|machine| machine.at_soft);
+    if is_needed || elapsed >= MAX_WITHDRAWAL {
+        WithdrawalStep::Return
+    } else if in_flight == 0 {
+        WithdrawalStep::Stop
+    } else {
+        WithdrawalStep::Wait
+    }
 }
 
 /// The Machines of an app in a region that run and take requests, by process group. `load` returns the number

@@ -72,7 +72,8 @@ fn single_machine_stops_only_when_idle_and_above_the_minimum() {
     assert_eq!(select_stops(&[running(1, 0, 1)], 1).count, 0);
     assert_eq!(select_stops(&[running(1, 0, 2), running(2, 0, 2), running(3, 0, 2)], 5).count, 1);
     let check = |own| check_stop(MachineId::from_bits(1), &[running(1, 0, 0)], own);
-    let idle = MachineActivity { in_flight: 0, settled: true, quiet: true };
+    let idle =
+        MachineActivity { in_flight: 0, soft_limit: 20, has_datagrams: false, settled: true, quiet: true };
     assert_eq!(check(idle), Ok(IdleAction::Stop));
     assert_eq!(check(MachineActivity { quiet: false, ..idle }), Err(StopRefusal::UsedRecently));
     assert_eq!(check(MachineActivity { settled: false, ..idle }), Err(StopRefusal::StartedRecently));
@@ -89,6 +90,37 @@ fn single_machine_stops_only_when_idle_and_above_the_minimum() {
         Ok(IdleAction::Stop)
     );
     assert_eq!(check_stop(MachineId::from_bits(3), &two, idle), Err(StopRefusal::NotRunning));
+}
+
+#[test]
+fn busy_machine_may_be_withdrawn_if_the_others_have_room_for_its_load() {
+    let check = |in_flight, has_datagrams| {
+        let own = MachineActivity { in_flight, soft_limit: 20, has_datagrams, settled: true, quiet: false };
+        check_stop(MachineId::from_bits(1), &[running(1, 0, 0), running(2, 0, 0)], own)
+    };
+    assert_eq!(check(9, false), Ok(IdleAction::Stop));
+    assert_eq!([check(10, false), check(0, true)], [Err(StopRefusal::Busy); 2]);
+}
+
+#[test]
+fn withdrawn_machine_stops_after_its_requests_unless_it_is_needed() {
+    use super::stop::WithdrawalStep::{Return, Stop, Wait};
+    use super::stop::{MAX_WITHDRAWAL, withdrawal_step};
+    let other = running(2, 0, 1);
+    for (group, in_flight, elapsed, expected) in [
+        (other, 1, Duration::ZERO, Wait),
+        (other, 0, Duration::ZERO, Stop),
+        (other, 1, MAX_WITHDRAWAL, Return),
+        (Running { at_soft: true, ..other }, 0, Duration::ZERO, Return),
+        (Running { min_running: 2, ..other }, 0, Duration::ZERO, Return),
+        (running(1, 0, 0), 0, Duration::ZERO, Return),
+    ] {
+        assert_eq!(
+            withdrawal_step(MachineId::from_bits(1), &[group], in_flight, elapsed),
+            expected,
+            "{group:?}"
+        );
+    }
 }
 
 #[test]
