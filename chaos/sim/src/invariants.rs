@@ -234,6 +234,27 @@ pub fn only_idle_machines_stop(machine: MachineId, in_flight: u32) -> Verdict {
     })
 }
 
+/// Autostop keeps a Machine out of service only while another one serves its region.
+pub fn withdrawn_only_while_spare(machine: MachineId, may_be_spare: bool) -> Verdict {
+    ensure(may_be_spare, "a withdrawn Machine returns when it is needed", || {
+        format!("{machine} stays withdrawn, and no other Machine serves its region")
+    })
+}
+
+/// A Machine is back in service a second after its app has recovered.
+pub fn refused_only_while_unwell(machine: MachineId, may_be_unhealthy: bool) -> Verdict {
+    ensure(may_be_unhealthy, "an app is refused for no longer than it is unwell", || {
+        format!("{machine} counts as unhealthy, and has been well for more than a second")
+    })
+}
+
+/// An edge avoids a Machine for its silence only after a request has tested it.
+pub fn avoided_only_after_a_test(machine: MachineId, has_unanswered_test: bool) -> Verdict {
+    ensure(has_unanswered_test, "long polls and uploads are no stall", || {
+        format!("{machine} is avoided untested")
+    })
+}
+
 /// Autostart starts a Machine only if the running Machines cannot take the load. `needed` is the capacity
 /// of the running Machines and the load.
 pub fn started_for_load(machine: MachineId, needed: Option<(u32, u32)>) -> Verdict {

@@ -24,6 +24,7 @@ use skein_routing::autostop::IdleAction;
 use skein_routing::autostop::start::Starter;
 use skein_routing::budget::RetryBudget;
 use skein_routing::estimate::Estimates;
+use skein_routing::health::PublishedHealth;
 use skein_routing::queue::Bounds;
 use skein_testing as testing;
 use tokio::sync::watch;
@@ -50,6 +51,9 @@ pub(crate) struct Machine {
     pub(crate) state: MachineState,
     /// Whether its health checks pass.
     pub(crate) healthy: bool,
+    pub(crate) check: Check,
+    /// Since when autostop waits for its requests.
+    pub(crate) withdrawn_since: Option<Micros>,
     /// Whether it is cordoned and gets no new requests.
     pub(crate) cordoned: bool,
     pub(crate) slots: Arc<Slots>,
@@ -69,6 +73,16 @@ pub(crate) struct Machine {
     /// The request to stop this Machine that has not been answered: the node that decides, the number of
     /// its round, and the number of the request.
     pub(crate) stop_reply: Option<(NodeNumber, u64, u32)>,
+}
+
+/// The health check of a Machine.
+#[derive(Debug)]
+pub(crate) struct Check {
+    /// Whether a probe would pass now.
+    pub(crate) is_well: bool,
+    /// The number of probes that have failed in a row.
+    pub(crate) failures: u32,
+    pub(crate) published: PublishedHealth,
 }
 
 /// The last observation that a node made of one of its own Machines, for autostop.
@@ -331,8 +345,8 @@ impl Node {
     pub(crate) fn record(&self, machine: &Machine) -> MachineRecord {
         MachineRecord {
             app: machine.app,
-            state: machine.state,
-            healthy: machine.healthy,
+            state: if machine.withdrawn_since.is_some() { MachineState::Stopping } else { machine.state },
+            healthy: machine.check.published.is_healthy(),
             cordoned: machine.cordoned,
             load: machine.class,
             config: machine.hash,

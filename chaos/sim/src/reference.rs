@@ -7,6 +7,7 @@ mod history;
 mod queue;
 mod request;
 mod reservations;
+mod service;
 mod slots;
 
 use std::collections::BTreeMap;
@@ -35,7 +36,7 @@ const FAULT_FREE: Micros = 10 * SECOND;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Status {
     pub exists: bool,
-    /// Its process runs.
+    /// Its process runs, and autostop has not withdrawn it.
     pub started: bool,
     /// Its health checks pass.
     pub healthy: bool,
@@ -67,6 +68,14 @@ struct TrackedMachine {
     in_flight: u32,
 }
 
+/// A time in which an edge has had no response from a Machine.
+#[derive(Debug)]
+struct Silence {
+    since: Micros,
+    /// When the edge last sent a request that was no upload.
+    last_request: Micros,
+}
+
 /// The true state of the cluster, now and in the past.
 ///
 /// An attempt may fail only because of the state of its own Machine, that Machine's node, or the links to
@@ -84,6 +93,10 @@ pub struct Reference {
     /// Whether a node's worker reports wrongly that all its Machines are full.
     reports_full: BTreeMap<NodeNumber, History<bool>>,
     apps: BTreeMap<AppId, Micros>,
+    /// Whether a Machine's app would pass its check.
+    well: BTreeMap<MachineId, History<bool>>,
+    /// The requests of each edge to each Machine since its last response.
+    silences: BTreeMap<(NodeNumber, MachineId), Silence>,
     /// Whether there is any fault in the cluster.
     broken: History<bool>,
     executed: BTreeMap<(u64, u32), u32>,

@@ -38,7 +38,7 @@ use crate::demand::{Demands, StartWait};
 use crate::invariants::{KnownMachine, RoutingDecision};
 use crate::peers::{Clock, Peers};
 use crate::queue::{self, Queue, QueueGuard};
-use crate::schedule::Micros;
+use crate::schedule::{Micros, SECOND};
 
 /// The public port of every app.
 pub const PORT: u16 = 80;
@@ -56,6 +56,13 @@ pub struct ClientRequest {
     pub instruction: Option<String>,
     /// The time by which a Machine must have admitted the request.
     pub deadline: Micros,
+}
+
+impl ClientRequest {
+    /// A slow POST stands for an upload: its body arrives until the app responds.
+    fn is_upload(&self) -> bool {
+        self.post && self.takes >= SECOND
+    }
 }
 
 /// How a request ended.
@@ -94,6 +101,10 @@ pub enum WakeReason {
 pub enum Action {
     /// The balancer made a decision.
     Decided(Box<RoutingDecision>),
+    /// The request, which is no upload, was sent to this Machine.
+    SentWhole(MachineId),
+    /// This Machine responded.
+    Answered(MachineId),
     /// The request joined the end of the queue.
     Joined(AppId, Constraint, MachineFilter, Instant),
     BeganWait {
@@ -378,6 +389,11 @@ impl RoutedRequest {
                     let ms = recorder.edge.clock.ms();
                     let estimate = recorder.edge.estimate(target.machine.record.id);
                     estimate.record_sent(target.machine.state_ms, ms);
+                    if self.client.is_upload() {
+                        estimate.record_upload(ms);
+                    } else {
+                        recorder.actions.borrow_mut().push(Action::SentWhole(target.machine.record.id));
+                    }
                     self.sent = Some(Sent { target: target.clone(), estimate, sent_ms: ms });
                     return Next::Attempt(Box::new(target));
                 }
@@ -440,7 +456,8 @@ impl RoutedRequest {
     /// Handles the Machine's response. Returns the end of the request, or `None` if the response was a
     /// replay instruction that the request follows.
     pub fn on_answer(&mut self, load: u32, instruction: Option<String>) -> Option<End> {
-        let Sent { target, estimate, sent_ms } = self.sent.take()?;
+        let Sent { target, estimate, sent_ms } = self.end_attempt()?;
+        self.recorder.actions.borrow_mut().push(Action::Answered(target.machine.record.id));
         let now_ms = self.recorder.edge.clock.ms();
         let id = target.machine.record.id;
         estimate.record_worker_count(load, now_ms);
@@ -469,7 +486,7 @@ impl RoutedRequest {
 
     /// Handles the failure of the current attempt. `via` is the node that relayed the attempt, if any.
     pub fn on_failure(&mut self, failed: routing::Failed, via: Option<NodeNumber>, at: Micros) {
-        let Some(Sent { target, estimate, sent_ms }) = self.sent.take() else { return };
+        let Some(Sent { target, estimate, sent_ms }) = self.end_attempt() else { return };
         let now_ms = self.recorder.edge.clock.ms();
         let machine = &target.machine;
         if matches!(failed.failure, Failure::Refused(RefuseReason::Connect(_))) {
@@ -487,6 +504,15 @@ impl RoutedRequest {
         }
         let repeatable = Repeatable { is_idempotent: !self.client.post, is_replayable: true };
         self.notify_routing(|routing, inputs| routing.on_failure(&target, failed, repeatable, inputs));
+    }
+
+    fn end_attempt(&mut self) -> Option<Sent> {
+        let mut sent = self.sent.take()?;
+        if self.client.is_upload() {
+            sent.sent_ms = self.recorder.edge.clock.ms();
+            sent.estimate.record_upload_end(sent.sent_ms);
+        }
+        Some(sent)
     }
 
     fn notify_routing(

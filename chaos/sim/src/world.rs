@@ -19,6 +19,7 @@ mod dispatch;
 mod edge;
 mod event;
 mod fold;
+mod health;
 mod lifecycle;
 mod queue;
 mod relay;

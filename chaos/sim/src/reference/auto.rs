@@ -11,7 +11,7 @@ use crate::schedule::{Micros, SECOND};
 /// its delivery.
 const DEMAND_VALIDITY: Micros = 3 * SECOND + LAG;
 
-fn runs(status: Status) -> bool {
+pub(super) fn runs(status: Status) -> bool {
     status.exists && status.started && status.healthy && !status.cordoned
 }
 
@@ -44,7 +44,11 @@ impl Reference {
         highest(Some(app)) + highest(None)
     }
 
-    fn inside(&self, app: AppId, region: RegionCode) -> impl Iterator<Item = (&MachineId, &TrackedMachine)> {
+    pub(super) fn inside(
+        &self,
+        app: AppId,
+        region: RegionCode,
+    ) -> impl Iterator<Item = (&MachineId, &TrackedMachine)> {
         self.machines.iter().filter(move |(_, tracked)| tracked.app == app && tracked.region == region)
     }
 

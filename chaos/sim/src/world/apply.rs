@@ -9,12 +9,13 @@ use skein_model::fault::LinkRule;
 use skein_model::load::LoadClass;
 use skein_model::machine::MachineState;
 use skein_model::{ConfigHash, MachineId, NodeNumber};
+use skein_routing::health::PublishedHealth;
 use ulid::Ulid;
 
 use super::{ADMISSION_TIMEOUT, Event, Packet, World};
 use crate::facts;
 use crate::input::{APPS, Auto, Change, Input, MACHINES, Reply};
-use crate::node::{Machine, OpenRequest, config};
+use crate::node::{Check, Machine, OpenRequest, config};
 use crate::reference::{NodeStatus, Status};
 use crate::request::{ClientRequest, Edge, RoutedRequest};
 use crate::schedule::MS;
@@ -151,6 +152,8 @@ impl World {
             hash: ConfigHash(hash),
             state: MachineState::Created,
             healthy: true,
+            check: Check { is_well: true, failures: 0, published: PublishedHealth::new(true) },
+            withdrawn_since: None,
             cordoned: false,
             slots: Arc::default(),
             freed: Arc::default(),
@@ -241,8 +244,8 @@ impl World {
             }
             Change::Cordon => machine.cordoned = true,
             Change::Uncordon => machine.cordoned = false,
-            Change::Fail => machine.healthy = false,
-            Change::Recover => machine.healthy = true,
+            Change::Fail => return self.set_well(number, id, false),
+            Change::Recover => return self.set_well(number, id, true),
             Change::Crash if machine.state == MachineState::Started => {
                 machine.incarnation += 1;
                 machine.state = MachineState::Stopped;
@@ -268,11 +271,16 @@ impl World {
     pub(super) fn publish_state(&mut self, number: NodeNumber, id: MachineId) {
         let now = self.now();
         let Some(node) = self.nodes.get_mut(&number) else { return };
+        if let Some(machine) =
+            node.machines.get_mut(&id).filter(|machine| machine.state != MachineState::Started)
+        {
+            machine.withdrawn_since = None;
+        }
         node.publish(id, &self.clock);
         let machine = node.machines.get(&id);
         let status = machine.map_or(Status::default(), |machine| Status {
             exists: true,
-            started: machine.state == MachineState::Started,
+            started: machine.state == MachineState::Started && machine.withdrawn_since.is_none(),
             healthy: machine.healthy,
             cordoned: machine.cordoned,
         });

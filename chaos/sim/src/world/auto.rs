@@ -8,7 +8,7 @@ use skein_model::machine::MachineState;
 use skein_model::suspicion::Proximity as _;
 use skein_model::{AppId, MachineId, NodeNumber, RegionCode};
 use skein_routing::autostop::start::Demand;
-use skein_routing::autostop::stop::{MachineActivity, check_stop};
+use skein_routing::autostop::stop::{MachineActivity, Running, WithdrawalStep, check_stop, withdrawal_step};
 use skein_routing::autostop::wake::StartTarget;
 use skein_routing::autostop::{IdleAction, can_autostart, decider, min_running, stop};
 
@@ -24,6 +24,8 @@ use crate::schedule::{MS, Micros, SECOND};
 const REPORT_INTERVAL: Micros = 100 * MS;
 /// The time that the owner of a Machine has to answer, as in production.
 const OWNER_TIMEOUT: Micros = SECOND;
+/// The time between two checks of a withdrawn Machine, as in production.
+const WITHDRAWAL_INTERVAL: Micros = 100 * MS;
 
 impl World {
     /// Starts the demand reports for new needs of an edge's requests.
@@ -108,6 +110,8 @@ impl World {
             self.note(format_args!("traffic starts {id}"));
             self.counts.started += 1;
             self.boot(number, id);
+        } else if begun {
+            self.return_to_service(number, id);
         }
         self.send(number, from, Packet::StartAnswer { machine: id, begun }, 0);
     }
@@ -210,12 +214,62 @@ impl World {
             self.send(number, from, Packet::StopAnswer { round, sequence, stopped: false }, 0);
             return;
         }
+        let Some(machine) = self.nodes.get_mut(&number).and_then(|node| node.machines.get_mut(&id)) else {
+            return;
+        };
+        if machine.slots.in_flight() == 0 {
+            machine.stop_reply = Some((from, round, sequence));
+            return self.stop_idle(number, id);
+        }
+        machine.withdrawn_since = Some(now);
+        machine.since = now;
+        self.note(format_args!("{id} is withdrawn"));
+        self.publish_state(number, id);
+        self.send(number, from, Packet::StopAnswer { round, sequence, stopped: true }, 0);
+        self.check_withdrawal(number, id, now);
+    }
+
+    /// Takes the next step for a Machine, if its withdrawal from the time `since` still lasts.
+    pub(super) fn check_withdrawal(&mut self, number: NodeNumber, id: MachineId, since: Micros) {
+        let Some(node) = self.nodes.get(&number) else { return };
+        if node.machines.get(&id).is_none_or(|machine| machine.withdrawn_since != Some(since)) {
+            return;
+        }
+        let running = node.running_in_group(id).unwrap_or_default();
+        match withdrawal_step(id, &running, node.in_flight(id), Duration::from_micros(self.now() - since)) {
+            WithdrawalStep::Wait => {
+                self.check(invariants::withdrawn_only_while_spare(
+                    id,
+                    self.reference.may_be_spare(id, self.now()),
+                ));
+                self.schedule.after(WITHDRAWAL_INTERVAL, Event::CheckWithdrawal(number, id, since));
+            }
+            WithdrawalStep::Stop => self.stop_idle(number, id),
+            WithdrawalStep::Return => self.return_to_service(number, id),
+        }
+    }
+
+    fn return_to_service(&mut self, number: NodeNumber, id: MachineId) {
+        let now = self.now();
+        let Some(machine) = self.nodes.get_mut(&number).and_then(|node| node.machines.get_mut(&id)) else {
+            return;
+        };
+        if machine.withdrawn_since.take().is_some() {
+            machine.since = now;
+            self.note(format_args!("{id} returns to service"));
+            self.publish_state(number, id);
+        }
+    }
+
+    fn stop_idle(&mut self, number: NodeNumber, id: MachineId) {
+        let now = self.now();
         self.note(format_args!("{id} comes to rest"));
         self.counts.stopped += 1;
         let counts = self.nodes.get(&number).and_then(|node| {
             let machine = node.machines.get(&id)?;
             let least = min_running(&machine.config, node.region);
-            let running = self.reference.running(machine.app, node.region);
+            let running = self.reference.running(machine.app, node.region)
+                + u32::from(machine.withdrawn_since.is_some());
             // The larger of the configured minimum and the minimum from the Machine's creation applies.
             Some((running, machine.min_running.max(least), machine.slots.in_flight()))
         });
@@ -229,7 +283,6 @@ impl World {
         machine.incarnation += 1;
         machine.state = MachineState::Stopping;
         machine.since = now;
-        machine.stop_reply = Some((from, round, sequence));
         self.schedule.after(STOP_TIME, Event::ProcessChanged(number, id, machine.incarnation));
         self.publish_state(number, id);
     }
@@ -239,17 +292,17 @@ impl World {
         let node = self.nodes.get_mut(&number)?;
         let observation = node.observe(id, now)?;
         let machine = node.machines.get(&id).filter(|machine| machine.state == MachineState::Started)?;
-        let app = node.cluster_view.apps.get(&machine.app)?;
-        let groups = stop::running(app, node.region, &node.cluster_view, |id| node.in_flight(id));
-        let running = groups.get(&machine.config.process_group())?;
+        let running = node.running_in_group(id)?;
         let instant = |at: Micros| -> Instant { self.clock.instant(at) };
         let is_long_ago = |since| instant(now).saturating_duration_since(instant(since)) >= interval;
         let own = MachineActivity {
             in_flight: machine.slots.in_flight(),
+            soft_limit: machine.config.services.first()?.limits().soft,
+            has_datagrams: false,
             settled: is_long_ago(machine.since),
             quiet: is_long_ago(observation.quiet_since),
         };
-        check_stop(id, running, own).ok()
+        check_stop(id, &running, own).ok()
     }
 
     /// Resumes the first request of each queue if it waits for a start, because the edge's cluster view changed.
@@ -270,6 +323,14 @@ impl World {
 }
 
 impl crate::node::Node {
+    /// The Machines that take requests in the process group of one of this node's Machines.
+    fn running_in_group(&self, id: MachineId) -> Option<Vec<Running>> {
+        let machine = self.machines.get(&id)?;
+        let app = self.cluster_view.apps.get(&machine.app)?;
+        let mut groups = stop::running(app, self.region, &self.cluster_view, |id| self.in_flight(id));
+        groups.remove(&machine.config.process_group())
+    }
+
     /// Records the admitted requests and the requests in flight of a Machine.
     fn observe(&mut self, id: MachineId, now: Micros) -> Option<IdleObservation> {
         let slots = &self.machines.get(&id)?.slots;

@@ -52,6 +52,7 @@ impl World {
             Event::Fold(number, incarnation) if self.is_current(number, incarnation) => self.fold(number),
             Event::Probe(number, incarnation) if self.is_current(number, incarnation) => {
                 self.check_ages(number);
+                self.check_recoveries(number);
                 self.probe(number, incarnation);
             }
             Event::Served(number, incarnation, work) if self.is_current(number, incarnation) => {
@@ -99,6 +100,9 @@ impl World {
             | Event::CheckIdle(..)
             | Event::StopTimeout(..)
             | Event::Resume(..) => {}
+            Event::CheckWithdrawal(number, machine, since) => self.check_withdrawal(number, machine, since),
+            Event::ProbeCheck(number, machine) => self.probe_check(number, machine),
+            Event::PublishHealth(number, machine) => self.publish_health(number, machine),
             Event::HealAll => self.heal_all(),
             Event::CompareViews => self.compare_views(),
         }

@@ -296,7 +296,9 @@ impl World {
                 self.nodes.get_mut(&edge).and_then(|node| node.open_requests.get_mut(&request));
             let Some(open_request) = open_request else { return };
             open_request.attempt = None;
-            match open_request.routing.on_answer(load, instruction) {
+            let end = open_request.routing.on_answer(load, instruction);
+            self.record(edge, request);
+            match end {
                 Some(end) => {
                     self.end_request(edge, request, end);
                     self.wake(edge);

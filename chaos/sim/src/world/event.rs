@@ -149,6 +149,12 @@ pub(super) enum Event {
     /// An edge sends a demand report. The flag is set for the first report.
     SendDemand(NodeNumber, u64, DemandKey, bool),
     CheckIdle(NodeNumber, u64),
+    /// Checks a Machine that autostop has withdrawn at this time.
+    CheckWithdrawal(NodeNumber, MachineId, Micros),
+    /// Probes a health check that has failed.
+    ProbeCheck(NodeNumber, MachineId),
+    /// Publishes a failure of a health check that was held back.
+    PublishHealth(NodeNumber, MachineId),
     /// The timeout for an owner's answer to a stop request.
     StopTimeout(NodeNumber, u64, u64, u32),
     RelayConnectTimeout(NodeNumber, u64, (u64, u32)),
@@ -206,6 +212,9 @@ impl Event {
             | Self::RelayConnectTimeout(node, ..)
             | Self::SendDemand(node, ..)
             | Self::CheckIdle(node, ..)
+            | Self::CheckWithdrawal(node, ..)
+            | Self::ProbeCheck(node, _)
+            | Self::PublishHealth(node, _)
             | Self::StopTimeout(node, ..)
             | Self::Resume(node, ..)
             | Self::Late(node, ..) => Some(*node),

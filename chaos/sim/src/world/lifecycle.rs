@@ -69,7 +69,13 @@ impl World {
         served.into_iter().for_each(|machine| self.reference.record_request_end(now, machine));
         self.gossip.kill(number);
         self.store.kill(number);
-        self.events_for_paused_nodes.remove(&number);
+        // The checks of Machines go on in the node's next process.
+        let postponed = self.events_for_paused_nodes.remove(&number).into_iter().flatten();
+        for event in
+            postponed.filter(|event| matches!(event, Event::ProbeCheck(..) | Event::PublishHealth(..)))
+        {
+            self.schedule.at(now, event);
+        }
         self.unfolded_machine_configs.remove(&number);
         self.gossip_confirmed_at.retain(|(viewer, _), _| *viewer != number);
         self.reference.set_node(now, number, NodeStatus { runs: false, answers: false, draining: false });

@@ -24,7 +24,13 @@ impl World {
                 self.counts.decisions += 1;
                 let verdict = invariants::decision_follows_rules(&decided, &self.regions);
                 self.check(verdict);
+                for known in decided.known.iter().filter(|known| known.ejected || known.silent) {
+                    let is_tested = self.reference.has_unanswered_test(edge, known.machine);
+                    self.check(invariants::avoided_only_after_a_test(known.machine, is_tested));
+                }
             }
+            Action::SentWhole(machine) => self.reference.record_whole_request(now, edge, machine),
+            Action::Answered(machine) => self.reference.record_response(now, edge, machine),
             Action::Joined(app, constraint, filter, arrived_at) => {
                 self.reference.queues.record_join(now, edge, request, app, (constraint, filter, arrived_at))
             }

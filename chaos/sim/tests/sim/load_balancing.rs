@@ -175,3 +175,53 @@ fn idle_machines_stop_within_a_minute_down_to_the_minimum() {
     let last = rests.iter().map(|line| second(line)).max().unwrap();
     assert!(last < 5 + 60, "within a minute of their start: {last}");
 }
+
+#[test]
+fn app_that_often_fails_its_check_serves_a_second_after_each_recovery() {
+    let mut steps = app(&[(0, 20, 5)], Auto::Off);
+    for at in (4..24).map(|round| round * 3 * SECOND) {
+        steps.push((at, Input::Machine { machine: 0, change: Change::Fail }));
+        steps.push((at + 500 * MS, Input::Machine { machine: 0, change: Change::Recover }));
+        steps.push((at + 1_500 * MS, load(2, 2, 1, 5)));
+    }
+    let counts = run(Setup::in_regions(&["iad", "lhr"]), steps).counts;
+    assert_eq!((counts.answered, counts.waited), (40, 0));
+}
+
+#[test]
+fn machine_is_avoided_when_it_hangs_but_not_for_long_polls_or_uploads() {
+    let sent_overseas = |post, later_requests_take| {
+        let mut steps = app(&[(0, 50, 5), (1, 50, 5)], Auto::Off);
+        steps.push((8 * SECOND, load(1, 20, 20, 5)));
+        let request =
+            |post, count, takes| Input::Request { edge: 0, app: 0, post, count, takes, reply: Reply::Plain };
+        steps.push((9 * SECOND, request(post, 2, 14_000)));
+        steps.extend((0..20).map(|n| (11 * SECOND + n * 300 * MS, request(false, 1, later_requests_take))));
+        let log = run(Setup::in_regions(&["iad", "nrt"]), steps).log;
+        taken(&log).iter().filter(|(_, alias)| *alias == 1).count()
+    };
+    assert_eq!(sent_overseas(false, 5), 0, "long polls");
+    assert_eq!(sent_overseas(true, 400), 0, "uploads");
+    assert_eq!(sent_overseas(false, 14_000), 17, "all but three tests");
+}
+
+#[test]
+fn light_steady_traffic_ends_with_one_machine_and_no_failure() {
+    let mut steps = app(&[(0, 20, 5); 3], Auto::Both(1));
+    steps.push((7 * SECOND, load(2, 200, 150, 1_000)));
+    let RunResult { log, counts, .. } = run(Setup::in_regions(&["iad", "lhr"]), steps);
+    assert_eq!((counts.answered, counts.stopped, counts.started), (200, 2, 0));
+    let taken = taken(&log);
+    assert!(taken[150..].iter().all(|(_, alias)| *alias == taken[150].1), "{taken:?}");
+}
+
+#[test]
+fn withdrawn_machine_returns_when_the_other_one_fails() {
+    let mut steps = app(&[(0, 20, 5); 2], Auto::Both(0));
+    steps.push((7 * SECOND, load(1, 2, 10, 30_000)));
+    steps.push((17 * SECOND, Input::Machine { machine: 1, change: Change::Fail }));
+    steps.push((18 * SECOND, load(1, 1, 0, 5)));
+    let RunResult { log, counts, .. } = run(Setup::in_regions(&["iad"]), steps);
+    assert!(line_of(&log, "is withdrawn") < line_of(&log, "returns to service"));
+    assert_eq!(counts.answered, 3);
+}
