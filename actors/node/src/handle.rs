@@ -122,6 +122,7 @@ impl NodeHandle {
             number: self.number,
             cluster_store: self.cluster_store.clone(),
             edge: self.edge.clone(),
+            packet_router: self.packet_router.clone(),
             edges: self.edges.clone(),
             record: self.record.clone(),
             publish_status: self.publish_status.clone(),

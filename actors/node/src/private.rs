@@ -131,6 +131,10 @@ async fn open(
     }
     filtering.refresh();
     router.open();
+    // When a large cluster starts, all pairs of nodes would make a handshake.
+    if filtering.has_members() && !cluster_store.state().is_large_cluster() {
+        router.renew_sessions();
+    }
 }
 
 /// Keeps the router up to date with the tunnel endpoints of other nodes, which gossip publishes, and with the WireGuard

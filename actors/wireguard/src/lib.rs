@@ -14,7 +14,7 @@
 //! | `peer_actor` | the actor of each node and laptop that may have a tunnel |
 //! | `mesh`, `peers` | the tunnels; where users' laptops are |
 //! | `policies`, `flow_table` | network policies; the open connections |
-//! | `service_clients`, `stack` | the clients of UDP services; TCP |
+//! | `service_clients`, `session`, `stack` | the clients of UDP services; the handshakes of a tunnel; TCP |
 //! | `endpoints`, `outcome`, `outside` | remote sides of tunnels; outcomes; the interface to the binary |
 
 pub mod packets;
@@ -32,6 +32,7 @@ mod peers;
 mod policies;
 mod router;
 mod service_clients;
+mod session;
 mod stack;
 mod stand_in;
 

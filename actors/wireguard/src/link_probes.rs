@@ -69,9 +69,27 @@ impl LinkProbes {
         }
     }
 
+    /// Tells the other nodes that their sessions with this process end.
+    pub(crate) fn announce_closing(&self) {
+        let Delivery { here, mesh, .. } = &*self.delivery;
+        for node in mesh.nodes() {
+            if mesh.last_handshake(TunnelRemote::Node(node)).is_some()
+                && let Some(closing) = probe::write_closing(*here, node)
+            {
+                mesh.send_background(TunnelRemote::Node(node), &closing);
+            }
+        }
+    }
+
     /// Reads the probe of another node, which says whether that node gets the probes of this one. If not, the
     /// tunnel is renewed.
     pub(crate) fn receive(&self, node: NodeNumber, bytes: &[u8]) -> Outcome {
+        if probe::is_closing(bytes) {
+            // Packets now wait for the handshake with the next process. If they were lost, TCP would send them again
+            // only after a pause that grows with the time of the restart.
+            self.peers.renew_tunnel(TunnelRemote::Node(node));
+            return Outcome::Served;
+        }
         let Some(peer_heard_ms) = probe::read(bytes) else { return Outcome::Malformed };
         let Delivery { here, mesh, .. } = &*self.delivery;
         let learned =

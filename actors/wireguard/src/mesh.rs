@@ -1,5 +1,5 @@
 //! WireGuard tunnels to other nodes and to users' laptops. A tunnel is made when there is a packet for it,
-//! or when the remote side begins a handshake.
+//! or when the remote side begins a handshake or still uses a session of an earlier process of this node.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -20,36 +20,23 @@ use tokio_util::sync::CancellationToken;
 
 use crate::endpoints::{KnownEndpoints, MeshSecret, TunnelEndpoint, TunnelRemote};
 use crate::outcome::Outcome;
+use crate::session::{COOKIE_REPLY, MAX_DATAGRAM, MAX_PACKET, RESPONSE, Session};
 
-/// The longest packet that a tunnel carries, in bytes. The packets of Machines have at most
-/// [`skein_model::sixpn::MTU`] bytes, and those that a third node relays 48 bytes more.
-const MAX_PACKET: usize = 2_048;
-/// The longest datagram, in bytes. WireGuard adds a header and a tag of 16 bytes each to a packet.
-const MAX_DATAGRAM: usize = MAX_PACKET + 32;
 /// With more handshakes in a second, their senders have to prove their address with a cookie.
 const HANDSHAKE_LIMIT: u64 = 1_000;
-/// The message type of a cookie, which is the first byte of a datagram.
-const COOKIE_REPLY: u8 = 3;
-/// How often the timers of tunnels are checked while one is in use. Their shortest time is a second.
+/// How often the timers of tunnels are checked while one is in use.
 const TICK: Duration = Duration::from_millis(250);
 /// A tunnel is in use for this long after a packet, in milliseconds.
 const USED_MS: u64 = 60_000;
 
 struct Tunnel {
     endpoint: TunnelEndpoint,
-    /// Whether it was used since `used_ms` was last updated.
+    /// Whether it was used since `used_until_ms` was last updated.
     used: AtomicBool,
-    /// When it was made or last carried a packet, in milliseconds of [`clock::monotonic_ms`]. Packets that
+    /// Until when it counts as in use, in milliseconds of [`clock::monotonic_ms`]. Packets that
     /// [`Mesh::send_background`] sends do not count.
-    used_ms: AtomicU64,
+    used_until_ms: AtomicU64,
     session: Mutex<Session>,
-}
-
-struct Session {
-    /// The state of the WireGuard protocol.
-    state: Tunn,
-    /// The address of the remote side. For a user's laptop, the source address of its last valid datagram.
-    remote_address: Option<SocketAddr>,
 }
 
 /// The tunnels of a node.
@@ -158,6 +145,16 @@ impl Mesh {
         }
     }
 
+    /// Begins a handshake, unless there is a session.
+    pub(crate) fn initiate(&self, remote: TunnelRemote) {
+        let Some(tunnel) = self.tunnel(remote) else { return };
+        let mut buffer = [0; MAX_DATAGRAM];
+        let initiation = tunnel.lock().initiate(&mut buffer);
+        if let Some(initiation) = initiation {
+            self.write(tunnel.endpoint.address, initiation);
+        }
+    }
+
     /// The other nodes.
     pub(crate) fn nodes(&self) -> Vec<NodeNumber> {
         let nodes = self.known.load_full();
@@ -176,7 +173,7 @@ impl Mesh {
         let mut session = tunnel.lock();
         // The address of a user's laptop is unknown until it has sent a packet. boringtun queues some
         // packets until then.
-        if let TunnResult::WriteToNetwork(datagram) = session.state.encapsulate(packet, &mut buffer) {
+        if let Some(datagram) = session.encapsulate(packet, &mut buffer) {
             let remote_address = session.remote_address;
             drop(session);
             self.write(remote_address, datagram);
@@ -209,12 +206,11 @@ impl Mesh {
             clock::next_tick(if is_any_used { TICK } else { clock::IDLE_TICK }).await;
             self.limiter.reset_count();
             for tunnel in self.tunnels.load_full().values() {
-                let mut buffer = [0; MAX_DATAGRAM];
                 let mut session = tunnel.lock();
-                if let TunnResult::WriteToNetwork(datagram) = session.state.update_timers(&mut buffer) {
+                if let Some(datagram) = session.due_datagram(clock::monotonic_ms()) {
                     let remote_address = session.remote_address;
                     drop(session);
-                    self.write(remote_address, datagram);
+                    self.write(remote_address, &datagram);
                 }
             }
         }
@@ -235,10 +231,13 @@ impl Mesh {
             remote.index(),
             Some(Arc::clone(&self.limiter)),
         );
-        let used_ms = AtomicU64::new(clock::monotonic_ms());
-        let used = AtomicBool::new(true);
-        let session = Mutex::new(Session { state, remote_address: endpoint.address });
-        let created = Arc::new(Tunnel { endpoint, used, used_ms, session });
+        let session = Mutex::new(Session::new(state, endpoint.address));
+        let created = Arc::new(Tunnel {
+            endpoint,
+            used: AtomicBool::new(false),
+            used_until_ms: AtomicU64::new(0),
+            session,
+        });
         self.tunnels.rcu(|tunnels| {
             let mut tunnels = BTreeMap::clone(tunnels);
             tunnels.entry(remote).or_insert_with(|| Arc::clone(&created));
@@ -257,7 +256,7 @@ impl Mesh {
         self.tunnels.load().get(&remote).cloned()
     }
 
-    /// The sender of a datagram; `None` if it is unknown.
+    /// The sender that a datagram claims; `None` if it names none.
     fn sender(&self, from: SocketAddr, datagram: &[u8]) -> Option<TunnelRemote> {
         let mut cookie = [0; MAX_DATAGRAM];
         let packet = match self.limiter.verify_packet(Some(from.ip()), datagram, &mut cookie) {
@@ -277,7 +276,7 @@ impl Mesh {
             Packet::PacketCookieReply(reply) => reply.receiver_idx,
             Packet::PacketData(data) => data.receiver_idx,
         };
-        Some(TunnelRemote::of_index(index >> 8)).filter(|remote| self.tunnels.load().contains_key(remote))
+        Some(TunnelRemote::of_index(index >> 8))
     }
 
     /// Passes the packet of a datagram to `take`, or answers a handshake.
@@ -288,39 +287,49 @@ impl Mesh {
             return;
         };
         let mut buffer = [0; MAX_DATAGRAM];
-        let mut datagram = datagram;
         if datagram.len() > MAX_DATAGRAM {
             return;
         }
-        loop {
-            let mut session = tunnel.lock();
-            let result = session.state.decapsulate(Some(from.ip()), datagram, &mut buffer);
-            let is_authenticated = match &result {
-                // A cookie does not count, because unknown senders get one, too.
-                TunnResult::WriteToNetwork(reply) => reply.first() != Some(&COOKIE_REPLY),
-                TunnResult::Err(_) => false,
-                TunnResult::Done | TunnResult::WriteToTunnelV4(..) | TunnResult::WriteToTunnelV6(..) => true,
-            };
-            // The address of a node is known from gossip. A user's laptop may change its address at any
-            // time (roaming).
-            if tunnel.endpoint.address.is_none() && is_authenticated && !datagram.is_empty() {
-                session.remote_address = Some(from);
-            }
-            let reply_to = if is_authenticated { session.remote_address } else { Some(from) };
-            drop(session);
-            match result {
-                TunnResult::WriteToNetwork(reply) => {
-                    self.write(reply_to, reply);
-                    // An empty datagram returns the packets that waited for the handshake.
-                    datagram = &[];
+        let mut session = tunnel.lock();
+        let result = session.state.decapsulate(Some(from.ip()), datagram, &mut buffer);
+        let waited = match &result {
+            TunnResult::Err(_) => {
+                self.refused.fetch_add(1, Ordering::Relaxed);
+                // A sender with a session that this node has lost would keep it for 15 s. A forged datagram causes at
+                // most one handshake at a time.
+                let initiation = session.initiate(&mut buffer);
+                drop(session);
+                if let Some(initiation) = initiation {
+                    self.write(tunnel.endpoint.address.or(Some(from)), initiation);
                 }
-                TunnResult::WriteToTunnelV6(packet, _) => return take(remote, packet),
-                TunnResult::WriteToTunnelV4(..) | TunnResult::Err(_) => {
-                    self.refused.fetch_add(1, Ordering::Relaxed);
-                    return;
-                }
-                TunnResult::Done => return,
+                return;
             }
+            // A cookie proves nothing, because unknown senders get one, too.
+            TunnResult::WriteToNetwork(reply) if reply[0] == COOKIE_REPLY => {
+                return self.write(Some(from), reply);
+            }
+            TunnResult::Done if datagram[0] == COOKIE_REPLY => return,
+            TunnResult::WriteToNetwork(reply) if reply[0] == RESPONSE => {
+                session.await_answer(reply);
+                None
+            }
+            TunnResult::WriteToNetwork(_)
+            | TunnResult::Done
+            | TunnResult::WriteToTunnelV4(..)
+            | TunnResult::WriteToTunnelV6(..) => session.confirm(datagram[0] == RESPONSE),
+        };
+        // The address of a node is known from gossip. A user's laptop may change its address at any time (roaming).
+        let reply_to = tunnel.endpoint.address.or(Some(from));
+        session.remote_address = reply_to;
+        drop(session);
+        match result {
+            TunnResult::WriteToNetwork(reply) => self.write(reply_to, reply),
+            TunnResult::WriteToTunnelV6(packet, _) => take(remote, packet),
+            TunnResult::WriteToTunnelV4(..) => _ = self.refused.fetch_add(1, Ordering::Relaxed),
+            TunnResult::Done | TunnResult::Err(_) => {}
+        }
+        if let Some(datagrams) = waited {
+            datagrams.iter().for_each(|datagram| self.write(reply_to, datagram));
         }
     }
 
@@ -336,9 +345,9 @@ impl Mesh {
 impl Tunnel {
     fn is_used(&self, now_ms: u64) -> bool {
         if self.used.swap(false, Ordering::Relaxed) {
-            self.used_ms.store(now_ms, Ordering::Relaxed);
+            self.used_until_ms.store(now_ms + USED_MS, Ordering::Relaxed);
         }
-        self.used_ms.load(Ordering::Relaxed) + USED_MS >= now_ms
+        self.used_until_ms.load(Ordering::Relaxed) > now_ms
     }
 
     fn lock(&self) -> std::sync::MutexGuard<'_, Session> {
@@ -433,6 +442,51 @@ pub(crate) mod tests {
             done = tokio::time::timeout(Duration::from_secs(60), exchange) => done,
         };
         done.expect("each packet should arrive");
+    }
+
+    /// Runs `test` with two nodes that know each other. The receiver gets the number of each packet that arrives.
+    async fn with_two_nodes(test: impl AsyncFnOnce([(&Mesh, TunnelRemote); 2], &mut mpsc::Receiver<u8>)) {
+        let (one, end) = mesh(1);
+        let (two, other) = mesh(2);
+        let [first, second] = [1, 2].map(|number| TunnelRemote::Node(NodeNumber(number)));
+        one.set_endpoint(second, Some(other.into()));
+        two.set_endpoint(first, Some(end.into()));
+        let (sender, mut numbers) = mpsc::channel(8);
+        let take = |_, bytes: &[u8]| sender.try_send(bytes[40]).unwrap();
+        // The timers do not run, so none can repair a tunnel.
+        let receive = async |mesh: &Mesh| {
+            mesh.socket.receive(|from, datagram| mesh.handle_datagram(from, datagram, &mut &take)).await
+        };
+        let testing = test([(&one, second), (&two, first)], &mut numbers);
+        tokio::select! {
+            ended = async { tokio::try_join!(receive(&one), receive(&two)) } => panic!("{ended:?}"),
+            done = tokio::time::timeout(Duration::from_secs(30), testing) => done.unwrap(),
+        }
+    }
+
+    #[tokio::test]
+    async fn packet_of_a_lost_session_begins_a_new_one() {
+        with_two_nodes(async |[(one, to_two), (two, to_one)], numbers| {
+            one.send(to_two, &packet(1));
+            assert_eq!(numbers.recv().await, Some(1));
+            two.reset(to_one);
+            while tokio::time::timeout(Duration::from_millis(50), numbers.recv()).await != Ok(Some(2)) {
+                one.send(to_two, &packet(2));
+            }
+        })
+        .await;
+    }
+
+    #[tokio::test]
+    async fn handshakes_that_cross_lose_no_packet() {
+        with_two_nodes(async |nodes, numbers| {
+            for (mesh, to) in nodes {
+                mesh.send(to, &packet(7));
+            }
+            assert_eq!([numbers.recv().await, numbers.recv().await], [Some(7); 2]);
+            assert_eq!(nodes.map(|(mesh, _)| mesh.refused_count()), [0, 0]);
+        })
+        .await;
     }
 
     #[tokio::test]

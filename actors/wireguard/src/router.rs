@@ -104,6 +104,17 @@ impl PacketRouter {
         self.0.opened.cancel();
     }
 
+    pub fn is_open(&self) -> bool {
+        self.0.opened.is_cancelled()
+    }
+
+    /// Begins a handshake with each other node. One that still has a session with an earlier process of this node would
+    /// lose its first packet.
+    pub fn renew_sessions(&self) {
+        let mesh = &self.0.delivery.mesh;
+        mesh.nodes().into_iter().for_each(|node| mesh.initiate(TunnelRemote::Node(node)));
+    }
+
     pub fn is_attached(&self, machine: PrivateAddress) -> bool {
         self.0.delivery.is_attached(machine)
     }
@@ -219,7 +230,10 @@ impl PacketRouter {
             });
         };
         tokio::select! {
-            ended = inner.delivery.mesh.run(receive, cancel) => ended,
+            ended = inner.delivery.mesh.run(receive, cancel) => {
+                inner.probes.announce_closing();
+                ended
+            }
             () = inner.probes.run() => Ok(()),
             () = inner.peer_actors.follow_roaming() => Ok(()),
         }

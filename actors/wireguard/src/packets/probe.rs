@@ -21,6 +21,8 @@ pub const INTERVAL: Duration = Duration::from_millis(500);
 const SILENT_MS: u64 = 1_900;
 /// The UDP port of probes. No program listens on it.
 const PORT: u16 = 1;
+/// The UDP port of the message that a node closes its tunnels.
+const CLOSING_PORT: u16 = 3;
 
 /// Encodes a probe. `heard_ms` is the time since `from` last heard `to`, if ever.
 pub fn write(from: NodeNumber, to: NodeNumber, heard_ms: Option<u64>) -> Option<Vec<u8>> {
@@ -29,6 +31,15 @@ pub fn write(from: NodeNumber, to: NodeNumber, heard_ms: Option<u64>) -> Option<
         node_address(to, PORT),
         &heard_ms.unwrap_or(u64::MAX).to_be_bytes(),
     )
+}
+
+/// Encodes the message that the process of `from` ends, and its session with it.
+pub fn write_closing(from: NodeNumber, to: NodeNumber) -> Option<Vec<u8>> {
+    reply::datagram(node_address(from, CLOSING_PORT), node_address(to, CLOSING_PORT), &[])
+}
+
+pub fn is_closing(bytes: &[u8]) -> bool {
+    matches!(parse(bytes), TransportPacket::Udp { addresses, .. } if addresses.to.port() == CLOSING_PORT)
 }
 
 /// The address of a node itself, with this port.
@@ -56,6 +67,8 @@ pub struct TunnelHealth {
     since_ms: Option<u64>,
     /// When the other end was last heard.
     heard_ms: Option<u64>,
+    /// Whether the last probe of the other end said that it has heard this node at all.
+    was_heard: bool,
     /// Whether the other end hears nothing from this node.
     lost: bool,
 }
@@ -84,6 +97,10 @@ impl TunnelHealth {
     /// node.
     pub fn probe_received(&mut self, peer_heard_ms: Option<u64>, now_ms: u64) -> Option<TunnelChange> {
         self.heard_ms = Some(now_ms);
+        // The other end has restarted or was idle, so the earlier probes do not count.
+        if std::mem::replace(&mut self.was_heard, peer_heard_ms.is_some()) && peer_heard_ms.is_none() {
+            self.since_ms = None;
+        }
         let has_probed = self.since_ms.is_some_and(|since| now_ms.saturating_sub(since) > SILENT_MS);
         let hears_nothing = peer_heard_ms.is_none_or(|heard| heard > SILENT_MS);
         match (hears_nothing && has_probed, self.lost) {
@@ -157,7 +174,9 @@ mod tests {
         assert!(!tunnel.is_cut(10_000 + SILENT_MS) && tunnel.is_cut(10_001 + SILENT_MS));
         tunnel.probe_received(Some(0), 13_000);
         assert!(!tunnel.is_cut(13_000 + SILENT_MS) && tunnel.is_cut(13_001 + SILENT_MS));
-        assert_eq!(tunnel.probe_received(None, 16_000), Some(TunnelChange::OneWay));
+        let mut restarted = tunnel;
+        assert_eq!(restarted.probe_received(None, 16_000), None);
+        assert_eq!(tunnel.probe_received(Some(3_000), 16_000), Some(TunnelChange::OneWay));
         assert!(tunnel.is_cut(16_000), "the other end hears nothing");
         assert_eq!(tunnel.probe_received(Some(100), 19_000), Some(TunnelChange::Restored));
         assert!(!tunnel.is_cut(19_000));
