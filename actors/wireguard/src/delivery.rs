@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Weak};
 
 use arc_swap::ArcSwap;
@@ -14,7 +15,7 @@ use skein_model::{NodeLabel, NodeName, NodeNumber};
 use crate::endpoints::TunnelRemote;
 use crate::mesh::Mesh;
 use crate::outcome::Outcome;
-use crate::packets::{relay, reply};
+use crate::packets::{halves, path_mtu, relay, reply};
 use crate::peers::PeerLocations;
 
 /// The port of the discard protocol (RFC 863).
@@ -32,13 +33,27 @@ pub(crate) struct Delivery {
     interfaces: ArcSwap<Interfaces>,
     /// The nodes that this node can't reach directly, each with the node that forwards packets to it.
     relays: ArcSwap<BTreeMap<NodeNumber, NodeNumber>>,
+    /// The largest packet of each tunnel to another node that does not carry all packets whole.
+    tunnel_mtus: ArcSwap<BTreeMap<NodeNumber, u16>>,
+    /// The number of the next packet that is split. It begins at random, because other nodes may still have halves from
+    /// an earlier process.
+    next_split: AtomicU32,
 }
 
 impl Delivery {
     pub(crate) fn new(here: NodeNumber, mesh: Arc<Mesh>) -> Self {
         let interfaces = ArcSwap::default();
         let relays = ArcSwap::default();
-        Self { here, mesh, peers: PeerLocations::default(), names: ArcSwap::default(), interfaces, relays }
+        Self {
+            here,
+            mesh,
+            peers: PeerLocations::default(),
+            names: ArcSwap::default(),
+            interfaces,
+            relays,
+            tunnel_mtus: ArcSwap::default(),
+            next_split: fastrand::u32(..).into(),
+        }
     }
 
     pub(crate) fn set_names(&self, names: BTreeMap<NodeNumber, NodeName>) {
@@ -88,13 +103,50 @@ impl Delivery {
     /// Sends a packet to another node, through a relay node if there is one.
     pub(crate) fn send(&self, to: NodeNumber, bytes: &[u8]) -> Outcome {
         let relays = self.relays.load();
-        let Some(via) = relays.get(&to) else { return self.mesh.send(TunnelRemote::Node(to), bytes) };
+        let Some(via) = relays.get(&to) else { return self.send_direct(to, bytes) };
         // Packets go directly again when a probe passes the direct tunnel, and only tunnels in use are probed.
         self.mesh.mark_used(TunnelRemote::Node(to));
         match relay::wrap(self.here, to, bytes) {
-            Some(wrapped) => self.mesh.send(TunnelRemote::Node(*via), &wrapped),
+            Some(wrapped) => self.send_direct(*via, &wrapped),
             None => Outcome::TooBig,
         }
+    }
+
+    /// Sends a packet through the tunnel to another node, in halves if the path requires that.
+    pub(crate) fn send_direct(&self, to: NodeNumber, bytes: &[u8]) -> Outcome {
+        let remote = TunnelRemote::Node(to);
+        let Some([first, second]) = self.split(to, bytes) else { return self.mesh.send(remote, bytes) };
+        self.mesh.send(remote, &first);
+        self.mesh.send(remote, &second)
+    }
+
+    /// Sends a packet as [`Self::send_direct`] does, but the packet does not count as a use of the tunnel.
+    pub(crate) fn send_direct_background(&self, to: NodeNumber, bytes: &[u8]) {
+        let send = |packet: &[u8]| self.mesh.send_background(TunnelRemote::Node(to), packet);
+        match self.split(to, bytes) {
+            Some(halves) => halves.iter().for_each(|half| send(half)),
+            None => send(bytes),
+        }
+    }
+
+    fn split(&self, to: NodeNumber, bytes: &[u8]) -> Option<[Vec<u8>; 2]> {
+        self.exceeded_mtu(to, bytes)?;
+        halves::split(self.here, to, self.next_split.fetch_add(1, Ordering::Relaxed), bytes)
+    }
+
+    /// The largest packet of the tunnel to a node, if this packet is larger.
+    pub(crate) fn exceeded_mtu(&self, to: NodeNumber, bytes: &[u8]) -> Option<u16> {
+        self.tunnel_mtus.load().get(&to).copied().filter(|mtu| bytes.len() > usize::from(*mtu))
+    }
+
+    pub(crate) fn set_tunnel_mtu(&self, to: NodeNumber, mtu: u16) {
+        tracing::debug!("the tunnel to {} carries packets of {mtu} bytes whole", self.label(to));
+        self.tunnel_mtus.rcu(|mtus| {
+            let mut mtus = BTreeMap::clone(mtus);
+            mtus.insert(to, mtu);
+            mtus.retain(|_, mtu| *mtu < path_mtu::LARGEST);
+            mtus
+        });
     }
 
     fn send_to_peer(&self, to: PrivateAddress, bytes: &[u8]) -> Outcome {

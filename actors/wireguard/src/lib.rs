@@ -10,6 +10,7 @@
 //! |---|---|
 //! | `router` | decides about each packet |
 //! | `flows`, `link_probes` | connections that end at this node; whether the tunnels to other nodes work |
+//! | `size_probes` | the largest packet that each tunnel carries |
 //! | `delivery` | delivers packets to Machines, peers and other nodes |
 //! | `peer_actor` | the actor of each node and laptop that may have a tunnel |
 //! | `mesh`, `peers` | the tunnels; where users' laptops are |
@@ -33,6 +34,7 @@ mod policies;
 mod router;
 mod service_clients;
 mod session;
+mod size_probes;
 mod stack;
 mod stand_in;
 
@@ -42,3 +44,4 @@ pub use outside::{OutboundFlow, OutsideNetwork, UdpEvent, UdpFlow};
 pub use peers::{NodePeer, Peer};
 pub use policies::Filters;
 pub use router::PacketRouter;
+pub use size_probes::TunnelTest;

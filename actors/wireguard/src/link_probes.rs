@@ -12,14 +12,17 @@ use crate::delivery::Delivery;
 use crate::endpoints::TunnelRemote;
 use crate::outcome::Outcome;
 use crate::outside::OutsideNetwork;
+use crate::packets::path_mtu::SizeMessage;
 use crate::packets::probe;
 use crate::packets::probe::{TunnelChange, TunnelHealth};
 use crate::peer_actor::PeerActors;
+use crate::size_probes::SizeProbes;
 
 pub(crate) struct LinkProbes {
     delivery: Arc<Delivery>,
     peers: Arc<PeerActors>,
     outside: Arc<dyn OutsideNetwork>,
+    pub(crate) sizes: SizeProbes,
     /// The state of the link to each node.
     links: Mutex<BTreeMap<NodeNumber, TunnelHealth>>,
 }
@@ -30,7 +33,8 @@ impl LinkProbes {
         peers: Arc<PeerActors>,
         outside: Arc<dyn OutsideNetwork>,
     ) -> Self {
-        Self { delivery, peers, outside, links: Mutex::default() }
+        let sizes = SizeProbes::new(Arc::clone(&delivery));
+        Self { delivery, peers, outside, sizes, links: Mutex::default() }
     }
 
     fn links(&self) -> MutexGuard<'_, BTreeMap<NodeNumber, TunnelHealth>> {
@@ -58,6 +62,7 @@ impl LinkProbes {
                 if let Some(packet) = probe::write(*here, node, heard_ms) {
                     mesh.send_background(TunnelRemote::Node(node), &packet);
                 }
+                self.sizes.probe(node);
             }
             idle.iter().for_each(|node| self.links().entry(*node).or_default().mark_idle());
             let relay = |node: &NodeNumber| Some((*node, self.outside.relay_node(*node, &cut)?));
@@ -84,6 +89,10 @@ impl LinkProbes {
     /// Reads the probe of another node, which says whether that node gets the probes of this one. If not, the
     /// tunnel is renewed.
     pub(crate) fn receive(&self, node: NodeNumber, bytes: &[u8]) -> Outcome {
+        if let Some(message) = SizeMessage::read(bytes) {
+            self.sizes.receive(node, message);
+            return Outcome::Served;
+        }
         if probe::is_closing(bytes) {
             // Packets now wait for the handshake with the next process. If they were lost, TCP would send them again
             // only after a pause that grows with the time of the restart.

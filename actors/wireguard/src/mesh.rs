@@ -16,6 +16,7 @@ use boringtun::x25519::PublicKey;
 use skein_clock as clock;
 use skein_cluster::mesh::MeshSocket;
 use skein_model::NodeNumber;
+use tokio::sync::broadcast;
 use tokio_util::sync::CancellationToken;
 
 use crate::endpoints::{KnownEndpoints, MeshSecret, TunnelEndpoint, TunnelRemote};
@@ -24,6 +25,8 @@ use crate::session::{COOKIE_REPLY, MAX_DATAGRAM, MAX_PACKET, RESPONSE, Session};
 
 /// With more handshakes in a second, their senders have to prove their address with a cookie.
 const HANDSHAKE_LIMIT: u64 = 1_000;
+/// How many finished handshakes a receiver of [`Mesh::handshakes`] may lag behind.
+const HANDSHAKE_QUEUE: usize = 64;
 /// How often the timers of tunnels are checked while one is in use.
 const TICK: Duration = Duration::from_millis(250);
 /// A tunnel is in use for this long after a packet, in milliseconds.
@@ -50,6 +53,8 @@ pub struct Mesh {
     tunnels: ArcSwap<BTreeMap<TunnelRemote, Arc<Tunnel>>>,
     /// How many datagrams were refused.
     refused: AtomicU64,
+    /// Names each node with which a handshake has ended.
+    handshakes: broadcast::Sender<NodeNumber>,
 }
 
 impl fmt::Debug for Mesh {
@@ -65,7 +70,16 @@ impl Mesh {
         let limiter = Arc::new(RateLimiter::new(&public, HANDSHAKE_LIMIT));
         let known = ArcSwap::default();
         let tunnels = ArcSwap::default();
-        Self { secret, public, limiter, socket, known, tunnels, refused: AtomicU64::new(0) }
+        Self {
+            secret,
+            public,
+            limiter,
+            socket,
+            known,
+            tunnels,
+            refused: AtomicU64::new(0),
+            handshakes: broadcast::Sender::new(HANDSHAKE_QUEUE),
+        }
     }
 
     /// The public key of this node.
@@ -153,6 +167,10 @@ impl Mesh {
         if let Some(initiation) = initiation {
             self.write(tunnel.endpoint.address, initiation);
         }
+    }
+
+    pub(crate) fn handshakes(&self) -> broadcast::Receiver<NodeNumber> {
+        self.handshakes.subscribe()
     }
 
     /// The other nodes.
@@ -330,6 +348,9 @@ impl Mesh {
         }
         if let Some(datagrams) = waited {
             datagrams.iter().for_each(|datagram| self.write(reply_to, datagram));
+            if let TunnelRemote::Node(node) = remote {
+                let _no_receiver = self.handshakes.send(node);
+            }
         }
     }
 

@@ -27,12 +27,14 @@ use crate::link_probes::LinkProbes;
 use crate::mesh::Mesh;
 use crate::outcome::{Outcome, OutcomeCounters};
 use crate::outside::{OutboundFlow, OutsideNetwork};
+use crate::packets::halves::Joiner;
 use crate::packets::reassembly::Reassembler;
 use crate::packets::reply;
 use crate::peer_actor::PeerActors;
 use crate::peers::{NodePeer, Peer};
 use crate::policies::{Filters, Policies};
 use crate::service_clients::ServiceClients;
+use crate::size_probes::TunnelTest;
 
 const DNS_PORT: u16 = 53;
 
@@ -56,6 +58,8 @@ struct Inner {
     outside: Arc<dyn OutsideNetwork>,
     /// Fragments of datagrams that leave the private network.
     reassembler: Mutex<Reassembler>,
+    /// Halves of packets from other nodes.
+    joiner: Mutex<Joiner>,
     outcomes: OutcomeCounters,
     policies: Arc<Policies>,
     service_clients: ServiceClients,
@@ -92,6 +96,7 @@ impl PacketRouter {
             peer_actors,
             outside,
             reassembler: Mutex::default(),
+            joiner: Mutex::default(),
             outcomes: OutcomeCounters::default(),
             policies,
             service_clients: ServiceClients::default(),
@@ -230,6 +235,7 @@ impl PacketRouter {
             });
         };
         tokio::select! {
+            () = inner.probes.sizes.follow_handshakes() => Ok(()),
             ended = inner.delivery.mesh.run(receive, cancel) => {
                 inner.probes.announce_closing();
                 ended
@@ -267,6 +273,11 @@ impl PacketRouter {
                 self.0.outside.connect(OutboundFlow { caller: from, addresses }).await
             }
         }
+    }
+
+    /// Tests whether packets of the full size pass the tunnel to another node.
+    pub async fn test_tunnel(&self, to: NodeNumber) -> TunnelTest {
+        self.0.probes.sizes.test(to).await
     }
 
     /// The metrics of the private network.

@@ -26,31 +26,37 @@ const CLOSING_PORT: u16 = 3;
 
 /// Encodes a probe. `heard_ms` is the time since `from` last heard `to`, if ever.
 pub fn write(from: NodeNumber, to: NodeNumber, heard_ms: Option<u64>) -> Option<Vec<u8>> {
-    reply::datagram(
-        node_address(from, PORT),
-        node_address(to, PORT),
-        &heard_ms.unwrap_or(u64::MAX).to_be_bytes(),
-    )
+    message(from, to, PORT, &heard_ms.unwrap_or(u64::MAX).to_be_bytes())
 }
 
 /// Encodes the message that the process of `from` ends, and its session with it.
 pub fn write_closing(from: NodeNumber, to: NodeNumber) -> Option<Vec<u8>> {
-    reply::datagram(node_address(from, CLOSING_PORT), node_address(to, CLOSING_PORT), &[])
+    message(from, to, CLOSING_PORT, &[])
 }
 
 pub fn is_closing(bytes: &[u8]) -> bool {
-    matches!(parse(bytes), TransportPacket::Udp { addresses, .. } if addresses.to.port() == CLOSING_PORT)
+    payload(bytes, CLOSING_PORT).is_some()
+}
+
+/// Encodes a message between two nodes: a datagram whose port tells its kind.
+pub(super) fn message(from: NodeNumber, to: NodeNumber, port: u16, payload: &[u8]) -> Option<Vec<u8>> {
+    reply::datagram(node_address(from, port), node_address(to, port), payload)
+}
+
+/// The payload of a [`message`] with this port; `None` for any other packet.
+pub(super) fn payload(bytes: &[u8], port: u16) -> Option<&[u8]> {
+    let TransportPacket::Udp { addresses, payload } = parse(bytes) else { return None };
+    (addresses.to.port() == port).then_some(payload)
 }
 
 /// The address of a node itself, with this port.
-pub(super) fn node_address(node: NodeNumber, port: u16) -> SocketAddr {
+fn node_address(node: NodeNumber, port: u16) -> SocketAddr {
     SocketAddr::new(PrivateAddress { network: NETWORK, node, number: 0 }.address().into(), port)
 }
 
 /// Decodes the `heard_ms` of a probe. Returns `None` if the packet is not a probe.
 pub fn read(bytes: &[u8]) -> Option<Option<u64>> {
-    let TransportPacket::Udp { addresses, payload } = parse(bytes) else { return None };
-    let heard = u64::from_be_bytes(payload.try_into().ok().filter(|_| addresses.to.port() == PORT)?);
+    let heard = u64::from_be_bytes(payload(bytes, PORT)?.try_into().ok()?);
     Some((heard != u64::MAX).then_some(heard))
 }
 

@@ -7,24 +7,19 @@
 
 use skein_model::id::NodeNumber;
 
-use super::probe::node_address;
-use super::reply;
-use super::transport::{TransportPacket, read as parse};
+use super::probe::{message, payload};
 
 /// The UDP port of these datagrams. No program listens on it.
 const PORT: u16 = 2;
 
 /// Wraps a packet from node `from` to node `to`. Returns `None` if the packet is too long.
 pub fn wrap(from: NodeNumber, to: NodeNumber, packet: &[u8]) -> Option<Vec<u8>> {
-    reply::datagram(node_address(from, PORT), node_address(to, PORT), packet)
+    message(from, to, PORT, packet)
 }
 
 /// Unwraps a packet of [`wrap()`]. Returns `None` for any other packet.
 pub fn unwrap(bytes: &[u8]) -> Option<&[u8]> {
-    match parse(bytes) {
-        TransportPacket::Udp { addresses, payload } if addresses.to.port() == PORT => Some(payload),
-        TransportPacket::Udp { .. } | TransportPacket::Tcp { .. } | TransportPacket::Other => None,
-    }
+    payload(bytes, PORT)
 }
 
 #[cfg(test)]
@@ -34,7 +29,7 @@ mod tests {
 
     use super::*;
     use crate::packets::packet::{Dropped, Origin, PacketAction, route};
-    use crate::packets::probe;
+    use crate::packets::{probe, reply};
 
     #[test]
     fn packet_is_forwarded_through_one_node_only() {

@@ -5,7 +5,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
-use skein_model::sixpn::{MTU, NAMESERVER, PrivateAddress, server};
+use skein_model::sixpn::{NAMESERVER, PrivateAddress, server};
 use smoltcp::phy::ChecksumCapabilities;
 use smoltcp::wire::{
     IPV4_HEADER_LEN, Icmpv4DstUnreachable, Icmpv4Packet, Icmpv4Repr, Icmpv6DstUnreachable, Icmpv6Packet,
@@ -119,15 +119,15 @@ pub fn prohibited(bytes: &[u8]) -> Option<Vec<u8>> {
     unreachable(bytes, Icmpv6DstUnreachable::AdminProhibit, Icmpv4DstUnreachable::CommProhibited)
 }
 
-/// The ICMPv6 error for a packet above the MTU of the private network (RFC 4443 section 3.2).
-pub fn too_big(bytes: &[u8]) -> Option<Vec<u8>> {
+/// The ICMPv6 error for a packet above an MTU (RFC 4443 section 3.2).
+pub fn too_big(bytes: &[u8], mtu: u32) -> Option<Vec<u8>> {
     let packet = parse_v6(bytes)?;
     let header = Ipv6Repr::parse(&packet).ok()?;
     let data = &packet.payload()[..packet.payload().len().min(MAX_QUOTED)];
     icmp_v6(
         error_source(packet.src_addr()),
         packet.src_addr().into(),
-        &Icmpv6Repr::PktTooBig { mtu: MTU, header, data },
+        &Icmpv6Repr::PktTooBig { mtu, header, data },
     )
 }
 
@@ -292,14 +292,15 @@ mod tests {
         let error =
             no_route(&datagram(at("[fdaa::2]:5"), at("[2001:db8::1]:9"), &[7; 1_300]).unwrap()).unwrap();
         assert!(error.len() < 1_280 && parse_v6(&error).unwrap().dst_addr() == own);
-        let error = too_big(&datagram(at("[fdaa::2]:5"), at("[fdaa::7]:9"), &[7; 1_400]).unwrap()).unwrap();
+        let error =
+            too_big(&datagram(at("[fdaa::2]:5"), at("[fdaa::7]:9"), &[7; 1_400]).unwrap(), 1_420).unwrap();
         let packet = parse_v6(&error).unwrap();
         let message = Icmpv6Packet::new_checked(packet.payload()).unwrap();
         let message = Icmpv6Repr::parse(&NAMESERVER, &own, &message, &checks).unwrap();
         assert!(matches!(message, Icmpv6Repr::PktTooBig { mtu: 1_420, .. }), "{message:?}");
         let long =
             datagram(at("[fdaa:0:7:0:1:8000:1:2]:5"), at("[fdaa:0:7:0:1:0:1:2]:9"), &[7; 1_400]).unwrap();
-        let from = parse_v6(&too_big(&long).unwrap()).unwrap().src_addr();
+        let from = parse_v6(&too_big(&long, 1_420).unwrap()).unwrap().src_addr();
         assert_eq!(from, server(NetworkId(7)), "a peer accepts only addresses of its own network");
     }
 

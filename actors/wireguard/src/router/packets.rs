@@ -14,11 +14,15 @@ use crate::endpoints::TunnelRemote;
 use crate::flow_table::{FlowDelivery, Protocol};
 use crate::outcome::Outcome;
 use crate::packets::filter::{PacketKind, classify};
+use crate::packets::halves::Half;
 use crate::packets::packet::{Origin, PacketAction};
 use crate::packets::reassembly::Fragment;
 use crate::packets::transport::TransportPacket;
 use crate::packets::{packet, probe, relay, reply, transport};
 use crate::policies;
+
+/// The smallest MTU that IPv6 has (RFC 8200, section 5).
+const MIN_IPV6_MTU: u16 = 1_280;
 
 impl Inner {
     /// Whether the connections to an address end behind a tunnel or an interface, and not at this node.
@@ -35,7 +39,7 @@ impl Inner {
     /// Routes a packet that came through the tunnel of another node. It is for a Machine or peer here, a
     /// probe of the tunnel, or has to be forwarded to a third node.
     pub(super) fn route_node_packet(&self, node: NodeNumber, bytes: &[u8]) -> Outcome {
-        let Delivery { here, mesh, .. } = &*self.delivery;
+        let Delivery { here, .. } = &*self.delivery;
         match packet::route(bytes, Origin::Node(node), *here) {
             // Packets in the network of the probes are probes, or wrap a packet that a third node relays. A
             // relayed packet is checked as if it came through the tunnel of the node that wrapped it.
@@ -45,11 +49,11 @@ impl Inner {
                     packet::route(packet, Origin::Node(from.node), *here),
                     packet,
                 ),
-                None if from.node == node => self.probes.receive(node, bytes),
+                None if from.node == node => self.receive_message(node, bytes),
                 None => Outcome::Spoofed,
             },
             PacketAction::Node(to) => {
-                let outcome = mesh.send(TunnelRemote::Node(to), bytes);
+                let outcome = self.delivery.send_direct(to, bytes);
                 if outcome == Outcome::Sent { Outcome::PassedOn } else { outcome }
             }
             action @ (PacketAction::Here { .. }
@@ -58,6 +62,24 @@ impl Inner {
             | PacketAction::Outside(_)
             | PacketAction::Drop(_)) => self.handle_remote_packet(node, action, bytes),
         }
+    }
+
+    /// Handles what another node itself sends: a probe, or half of a packet.
+    fn receive_message(&self, node: NodeNumber, bytes: &[u8]) -> Outcome {
+        let Some(half) = Half::parse(bytes) else { return self.probes.receive(node, bytes) };
+        let joined = self.joiner.lock().unwrap_or_else(PoisonError::into_inner).add(node, half);
+        joined.map_or(Outcome::Served, |packet| self.route_node_packet(node, &packet))
+    }
+
+    /// Sends a packet of a Machine or peer to another node. If it has to travel in halves, TCP is also told to send
+    /// smaller ones. A connected UDP socket would report that message as an error.
+    fn send_to_node(&self, from: PrivateAddress, node: NodeNumber, bytes: &[u8]) -> Outcome {
+        if let Some(mtu @ MIN_IPV6_MTU..) = self.delivery.exceeded_mtu(node, bytes)
+            && matches!(classify(bytes), PacketKind::Flow { protocol: Transport::Tcp, .. })
+        {
+            self.delivery.answer(from, reply::too_big(bytes, mtu.into()));
+        }
+        self.answer_if_absent(from, bytes, self.delivery.send(node, bytes))
     }
 
     /// Handles a packet that a Machine or peer of node `node` sent.
@@ -106,12 +128,12 @@ impl Inner {
         match action {
             // The kernel of a Machine knows the MTU. A peer may have configured another one.
             PacketAction::Here { .. } | PacketAction::Node(_) if bytes.len() > sixpn::MTU as usize => {
-                self.answer(from, reply::too_big(bytes), Outcome::TooBig)
+                self.answer(from, reply::too_big(bytes, sixpn::MTU), Outcome::TooBig)
             }
             PacketAction::Here { from, to } => {
                 self.answer_if_absent(from, bytes, self.deliver(from, to, bytes))
             }
-            PacketAction::Node(node) => self.answer_if_absent(from, bytes, self.delivery.send(node, bytes)),
+            PacketAction::Node(node) => self.send_to_node(from, node, bytes),
             PacketAction::Server(_) => self.serve(from, bytes),
             PacketAction::Flycast(to) => self.serve_flycast(from, to, bytes),
             // Peers reach other hosts without the private network.
