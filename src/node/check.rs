@@ -44,6 +44,7 @@ pub(super) async fn run(client: &Client, ctx: &Ctx) -> anyhow::Result<()> {
     } else {
         table(&links).print()?;
         links.iter().filter_map(loss_warning).for_each(|warning| out::note(&warning));
+        links.iter().filter_map(untested_warning).for_each(|warning| out::note(&warning));
         changes.iter().for_each(|change| out::note(change));
     }
     ensure!(changes.is_empty(), "the network between the nodes is not in order");
@@ -62,6 +63,7 @@ fn table(links: &[LinkCheckJson]) -> Table {
         "ROUND TRIP",
         "LOSS",
         "RATE",
+        "TUNNEL MTU",
     ]);
     let state = |is_reached| if is_reached { "ok" } else { "blocked" }.to_owned();
     for link in links {
@@ -69,12 +71,13 @@ fn table(links: &[LinkCheckJson]) -> Table {
             link.from.to_string(),
             link.to.to_string(),
             state(link.backhaul_error.is_none()),
-            state(link.mtu.is_some()),
+            state(link.mtu.is_some() && link.tunnel_error.is_none()),
             link.mtu.map(|mtu| mtu.to_string()).unwrap_or_default(),
             link.clock_ahead_ms.map(|ms| format!("{:+} ms", ms.round() as i64)).unwrap_or_default(),
             link.quality.map(|quality| format!("{:.1} ms", quality.rtt_ms)).unwrap_or_default(),
             link.quality.map(|quality| format!("{:.1} %", quality.loss * 100.0)).unwrap_or_default(),
             link.quality.map(|quality| format!("{:.1} Mbit/s", quality.mbit)).unwrap_or_default(),
+            link.tunnel_mtu.map(|mtu| mtu.to_string()).unwrap_or_default(),
         ]);
     }
     table
@@ -87,6 +90,16 @@ fn loss_warning(LinkCheckJson { from, to, backhaul, quality, .. }: &LinkCheckJso
     Some(format!(
         "warning: {percent:.1} % of the packets from {from} to {to} are lost; `mtr {address}` on {from} shows where"
     ))
+}
+
+fn untested_warning(
+    LinkCheckJson { from, to, tunnel_mtu, tunnel_error, .. }: &LinkCheckJson,
+) -> Option<String> {
+    (tunnel_mtu.is_none() && tunnel_error.is_none()).then(|| {
+        format!(
+            "warning: the tunnel from {from} to {to} is not tested; that needs a version after 0.4.0 on both"
+        )
+    })
 }
 
 /// What the operator has to change about one link.
@@ -111,7 +124,13 @@ fn advice(link: &LinkCheckJson) -> Vec<String> {
         (_, Some(mtu)) if mtu < MIN_MTU => changes.push(format!(
             "the path from {from} to {to} carries packets of about {mtu} bytes: raise the MTU of its links to {MIN_MTU} or more"
         )),
-        (None, None) | (_, Some(_)) => {}
+        (Some(address), Some(_)) => changes.extend(link.tunnel_error.iter().map(|error| {
+            format!(
+                "the tunnel from {from} to {to} at {address} does not work ({error}): let every firewall between them \
+                 pass WireGuard in both directions"
+            )
+        })),
+        (None, _) => {}
     }
     // Each pair is reported once, by the node that is behind.
     if let Some(ms) = link.clock_ahead_ms.filter(|ms| *ms > MAX_CLOCK_MS) {
@@ -134,6 +153,8 @@ mod tests {
             backhaul_error: None,
             wireguard: "192.0.2.1:51820".parse().ok(),
             mtu: Some(MIN_MTU),
+            tunnel_mtu: Some(1_200),
+            tunnel_error: None,
             clock_ahead_ms: Some(900.0),
             quality: None,
         };
@@ -149,6 +170,7 @@ mod tests {
                 "set `wireguard_bind`",
             ),
             (LinkCheckJson { mtu: Some(1_240), ..good.clone() }, "raise the MTU"),
+            (LinkCheckJson { tunnel_error: Some("lost".into()), ..good.clone() }, "does not work (lost)"),
             (
                 LinkCheckJson { clock_ahead_ms: Some(5_000.0), ..good.clone() },
                 "lhr-1 is 5.0 s ahead of that of iad-1",

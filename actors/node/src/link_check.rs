@@ -1,5 +1,5 @@
-//! Tests the ways from this node to the others: whether their ports can be reached, the path MTU, their
-//! clocks, and the round trip, loss and rate of each link.
+//! Tests the ways from this node to the others: whether their ports can be reached, the path MTU, the tunnels,
+//! their clocks, and the round trip, loss and rate of each link.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,6 +12,7 @@ use skein_model::NodeNumber;
 use skein_model::facts::Node;
 use skein_model::suspicion::Proximity as _;
 use skein_model::wire::Query;
+use skein_wireguard::TunnelTest;
 use tokio::task::JoinSet;
 
 use crate::handle::NodeHandle;
@@ -47,8 +48,15 @@ async fn check(node: NodeHandle, other: Arc<Node>) -> LinkCheckJson {
     // A probe that can't be sent does not arrive either.
     let mtu = async { echo::path_mtu(wireguard?).await.ok()? };
     let reached = join::reach(other.backhaul, node.identity.authority_sha256());
-    let (reached, mtu, clock_ahead_ms, quality) =
-        tokio::join!(reached, mtu, clock_ahead_ms(&node, other.number), quality(&node, other.number));
+    let tunnel = node.packet_router.test_tunnel(other.number);
+    let (reached, mtu, tunnel, clock_ahead_ms, quality) =
+        tokio::join!(reached, mtu, tunnel, clock_ahead_ms(&node, other.number), quality(&node, other.number));
+    let (tunnel_mtu, tunnel_error) = match tunnel {
+        TunnelTest::Passed { mtu } => (Some(mtu), None),
+        TunnelTest::Unanswered => (None, None),
+        TunnelTest::NoHandshake => (None, Some("its handshake gets no answer".to_owned())),
+        TunnelTest::LargePacketsLost => (None, Some("packets of the full size do not arrive".to_owned())),
+    };
     let from = node.name.clone();
     let to = other.name.clone();
     LinkCheckJson {
@@ -58,6 +66,8 @@ async fn check(node: NodeHandle, other: Arc<Node>) -> LinkCheckJson {
         backhaul_error: reached.err(),
         wireguard,
         mtu,
+        tunnel_mtu,
+        tunnel_error,
         clock_ahead_ms,
         quality,
     }

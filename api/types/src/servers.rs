@@ -18,6 +18,11 @@ pub struct LinkCheckJson {
     pub wireguard: Option<SocketAddr>,
     /// The largest IP packet that reaches that port, up to 1,500 bytes; absent if none does.
     pub mtu: Option<u16>,
+    /// The largest packet of a Machine that passes the tunnel whole; absent if the test has failed, or one of the nodes
+    /// has version 0.4.0 or an earlier one.
+    pub tunnel_mtu: Option<u16>,
+    /// Why a packet of the full size has not passed the tunnel.
+    pub tunnel_error: Option<String>,
     /// By how much the clock of `to` is ahead; absent if it does not answer.
     pub clock_ahead_ms: Option<f64>,
     /// Absent if `to` does not answer, or `from` is older than 0.4.0.
