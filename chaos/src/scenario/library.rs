@@ -113,6 +113,9 @@ const BUILTINS: &[Builtin] = builtins! {
         "68-overfull-cable"
         "69-leader-behind-a-cut"
     ;
+    "DATABASES":
+        "70-database-restarts"
+    ;
 };
 
 const fn short_name(file: &'static str) -> &'static str {
