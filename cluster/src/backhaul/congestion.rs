@@ -2,7 +2,9 @@
 //!
 //! All traffic between two nodes shares one window. If every lost packet shrank it, a long link with 1 % of random loss
 //! would carry about 1 Mbit/s. A full bottleneck queues packets before it drops them, so a loss counts if the round trip
-//! has grown, much as in TCP Veno. A bottleneck without a queue shows itself by losing more than [`TOLERATED_LOSS`].
+//! has grown, much as in TCP Veno. A bottleneck without a queue shows itself by losing more than the [`allowance`].
+
+mod allowance;
 
 use std::any::Any;
 use std::sync::Arc;
@@ -13,6 +15,8 @@ use quinn::congestion::{Controller, ControllerFactory, Cubic, CubicConfig};
 use quinn::{Connection, TransportConfig};
 use quinn_proto::RttEstimator;
 
+use self::allowance::LossAllowance;
+
 /// The size of a packet on the internet: 1,500 bytes without the headers of IPv6 and UDP.
 pub(super) const INTERNET_PACKET: u16 = 1_452;
 const PACKET: u64 = INTERNET_PACKET as u64;
@@ -21,10 +25,6 @@ const PACKET: u64 = INTERNET_PACKET as u64;
 const INITIAL_RTT: Duration = Duration::from_millis(150);
 /// That of four TCP connections, since a link stands for many.
 const INITIAL_WINDOW: u64 = 40 * PACKET;
-/// The share of the bytes that may be lost without a queue.
-const TOLERATED_LOSS: f64 = 0.05;
-/// The bytes that may be lost beyond that share, by chance or in a burst.
-const TOLERATED_BURST: u64 = 48 * PACKET;
 /// A round trip that has grown by less than this share shows no queue.
 const TOLERATED_DELAY: f64 = 1.0 / 16.0;
 /// The bytes of this node that may wait in a queue. They secure a rate beside jitter, and beside the queues of others.
@@ -91,7 +91,7 @@ impl ControllerFactory for Factory {
             best_rate: 0.0,
             in_flight: 0,
             acknowledged: 0,
-            excess_loss: 0,
+            allowance: LossAllowance::new(),
             backed_off_at: now,
             rate,
         })
@@ -163,8 +163,7 @@ struct TolerantCubic {
     in_flight: u64,
     /// The bytes of the acknowledgement that is being read.
     acknowledged: u64,
-    /// The bytes that were lately lost beyond [`TOLERATED_LOSS`].
-    excess_loss: u64,
+    allowance: LossAllowance,
     backed_off_at: Instant,
     rate: Arc<SendRate>,
 }
@@ -194,6 +193,7 @@ impl TolerantCubic {
             self.idle_rtt = self.base_rtt;
             self.best_rate *= 0.99;
         }
+        self.allowance.set_path(self.base_rtt, self.is_hardly_used());
         // CUBIC would take many seconds to find the window of a much longer route.
         if self.has_settled(now) && self.base_rtt > self.route_rtt * 3 / 2 + LONG_QUEUE {
             self.route_rtt = self.base_rtt;
@@ -223,7 +223,7 @@ impl TolerantCubic {
         }
         self.backed_off_at = now;
         self.base_rtt = self.recent.get();
-        self.excess_loss = 0;
+        self.allowance.renew();
         self.round.first_window = self.window();
     }
 }
@@ -232,7 +232,7 @@ impl Controller for TolerantCubic {
     fn on_ack(&mut self, now: Instant, sent: Instant, bytes: u64, _: bool, rtt: &RttEstimator) {
         self.recent.record(now, now - sent);
         self.base_rtt = self.base_rtt.min(now - sent);
-        self.excess_loss = self.excess_loss.saturating_sub((bytes as f64 * TOLERATED_LOSS) as u64);
+        self.allowance.record_acknowledged(bytes);
         self.idle_rtt = self.idle_rtt.min(now - sent);
         self.route_rtt = self.route_rtt.min(now - sent);
         self.round.delivered += bytes;
@@ -259,9 +259,12 @@ impl Controller for TolerantCubic {
         if sent <= self.backed_off_at {
             return;
         }
-        self.excess_loss += lost_bytes;
         let is_marked_by_router = lost_bytes == 0;
-        if is_persistent || is_marked_by_router || self.excess_loss > TOLERATED_BURST || self.has_queue() {
+        if is_persistent
+            || is_marked_by_router
+            || self.has_queue()
+            || self.allowance.record_lost(now, lost_bytes)
+        {
             self.back_off(now, is_persistent);
         }
     }

@@ -26,6 +26,8 @@ pub(super) struct Shape {
     pub(super) mbit: f64,
     pub(super) rtt_ms: f64,
     pub(super) queue_ms: f64,
+    /// Whether packets pass at once or not at all. `queue_ms` is then the size of the bucket of tokens.
+    pub(super) is_policer: bool,
     pub(super) jitter_ms: f64,
     pub(super) loss: f64,
     /// The share of the packets that come 5 ms late.
@@ -73,7 +75,8 @@ impl AsyncUdpSocket for Socket {
             return Ok(());
         }
         *free_at = now.max(*free_at) + ms(transmit.contents.len() as f64 * 8e-3 / shape.mbit);
-        let due = *free_at + ms(shape.rtt_ms / 2.0 + entropy.fraction() * shape.jitter_ms);
+        let passed_at = if shape.is_policer { now } else { *free_at };
+        let due = passed_at + ms(shape.rtt_ms / 2.0 + entropy.fraction() * shape.jitter_ms);
         *last_due = due.max(*last_due + Duration::from_nanos(1));
         let late = if entropy.fraction() < shape.reorder { ms(5.0) } else { Duration::ZERO };
         let mut due = *last_due + late;

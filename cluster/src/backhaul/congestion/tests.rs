@@ -3,8 +3,15 @@
 use super::line::{Flow, Line, Shape};
 use super::*;
 
-const CLEAN: Shape =
-    Shape { mbit: 20.0, rtt_ms: 80.0, queue_ms: 50.0, jitter_ms: 0.0, loss: 0.0, reorder: 0.0 };
+const CLEAN: Shape = Shape {
+    mbit: 20.0,
+    rtt_ms: 80.0,
+    queue_ms: 50.0,
+    is_policer: false,
+    jitter_ms: 0.0,
+    loss: 0.0,
+    reorder: 0.0,
+};
 
 async fn connect(line: &Line) -> Flow {
     let mut transport = TransportConfig::default();
@@ -85,4 +92,16 @@ async fn link_shares_the_line_with_ordinary_cubic() {
     let rival = line.connect(TransportConfig::default()).await;
     let (own, other) = tokio::join!(flow.download(20), rival.download(20));
     assert!(own.min(other) > CLEAN.mbit / 4.0, "{own} and {other}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn link_shares_a_policer_with_ordinary_cubic() {
+    for rtt_ms in [2.0, 20.0, 80.0] {
+        let line = Line::new(Shape { rtt_ms, is_policer: true, ..CLEAN });
+        let flow = connect(&line).await;
+        let rival = line.connect(TransportConfig::default()).await;
+        let (own, other) = tokio::join!(flow.download(12), rival.download(12));
+        assert!(own.min(other) > CLEAN.mbit / 6.0, "{own} and {other} at {rtt_ms} ms");
+        assert!(flow.loss() < rival.loss() + 0.08, "{} and {} at {rtt_ms} ms", flow.loss(), rival.loss());
+    }
 }
