@@ -1,4 +1,5 @@
-//! Pages and downloads across long paths that lose or reorder packets, beside nginx over the kernel's TCP.
+//! Pages and downloads across long paths that lose or reorder packets, and across policers and shallow queues,
+//! beside nginx over the kernel's TCP.
 //!
 //! The path is the limit here and not the processor, so all programs run at the same time, each on paths of its own.
 
@@ -12,7 +13,7 @@ use anyhow::Context as _;
 use tokio::time::sleep;
 
 use self::clients::{REQUESTS_PER_SECOND, Times, download, requests};
-use self::line::{MBIT, QUEUE, Shape};
+use self::line::{Bottleneck, MBIT, Shape};
 use self::rig::{APP, PROXY, Proxy, Rig};
 use crate::app::{BODY, PAGE, PAGE_BYTES};
 use crate::args::{INSTALLED, PACKAGED};
@@ -24,6 +25,10 @@ use crate::{Args, process};
 const ROUND_TRIPS_MS: [u64; 2] = [80, 150];
 /// The percentages of lost and of reordered packets.
 const FAULTS: [(f64, f64); 5] = [(0.0, 0.0), (0.1, 0.0), (1.0, 0.0), (3.0, 0.0), (0.0, 1.0)];
+/// The round trips of the paths with a policer or a shallow queue.
+const SHALLOW_ROUND_TRIPS_MS: [u64; 3] = [2, 20, 80];
+/// By how many points the loss beside TCP may exceed that of two TCP connections there.
+const EXTRA_LOSS_PERCENT: f64 = 8.0;
 const CUBIC: &str = "nginx, CUBIC";
 const OURS: &[&str] = &[INSTALLED, PACKAGED];
 
@@ -42,15 +47,40 @@ struct Round {
     small: Times,
     /// The share of the path for a TCP connection that joins a download. Only measured on a clean path.
     rival_percent: f64,
+    /// The lost packets of both.
+    shared_loss_percent: f64,
 }
 
 pub(super) async fn run(args: &Args) -> anyhow::Result<Vec<Report>> {
     let contenders = contenders(args)?;
+    let long = ROUND_TRIPS_MS.map(Duration::from_millis).map(|rtt| {
+        FAULTS.map(|(loss_percent, reorder_percent)| Shape {
+            rtt,
+            loss_percent,
+            reorder_percent,
+            ..Shape::default()
+        })
+    });
+    let shallow = SHALLOW_ROUND_TRIPS_MS.map(Duration::from_millis).map(|rtt| {
+        [Bottleneck::Policer, Bottleneck::ShallowQueue].map(|bottleneck| Shape {
+            rtt,
+            bottleneck,
+            ..Shape::default()
+        })
+    });
+    let mut all = measure_lines(long, &contenders, args)?;
+    all.extend(measure_lines(shallow, &contenders, args)?);
+    Ok(all)
+}
+
+/// Measures all lines at once, and the shapes of each in turn.
+fn measure_lines<const LINES: usize, const SHAPES: usize>(
+    lines: [[Shape; SHAPES]; LINES],
+    contenders: &[MeasuredProxy],
+    args: &Args,
+) -> anyhow::Result<Vec<Report>> {
     std::thread::scope(|scope| {
-        let lines = ROUND_TRIPS_MS.map(|ms| {
-            let rtt = Duration::from_millis(ms);
-            let shapes =
-                FAULTS.map(|(loss_percent, reorder_percent)| Shape { rtt, loss_percent, reorder_percent });
+        let lines = lines.map(|shapes| {
             let threads: Vec<_> = contenders
                 .iter()
                 .map(|contender| scope.spawn(move || measure(&contender.proxy, &shapes, args)))
@@ -124,12 +154,20 @@ async fn round(rig: &Rig, shape: Shape, time: Duration) -> anyhow::Result<Round>
         };
         rival_percent = 100.0 * tokio::try_join!(rival, download(PROXY, time * 9 / 4))?.0 / MBIT;
     }
-    Ok(Round { pages, download_mbit: download_mbit?, download_loss_percent, small, rival_percent })
+    let shared_loss_percent = rig.line.take_loss();
+    Ok(Round {
+        pages,
+        download_mbit: download_mbit?,
+        download_loss_percent,
+        small,
+        rival_percent,
+        shared_loss_percent,
+    })
 }
 
 fn reports(shape: Shape, rounds: &[(&MeasuredProxy, &[Round])], args: &Args) -> Vec<Report> {
     let report = |title, unit, better, value: fn(&Round) -> f64| {
-        let command = format!("{MBIT} Mbit/s, a queue of {QUEUE:?}, {REQUESTS_PER_SECOND} requests a second");
+        let command = format!("{MBIT} Mbit/s, {REQUESTS_PER_SECOND} requests a second");
         let figures = rounds.iter().map(|(of, rounds)| {
             Figure::new(of.name, &of.version, &command, rounds.iter().map(value).collect())
         });
@@ -139,25 +177,37 @@ fn reports(shape: Shape, rounds: &[(&MeasuredProxy, &[Round])], args: &Args) -> 
     let times = |title, value, wanted| {
         report(title, "ms", Better::Lower, value).with_ratios().with_wanted_ratio(CUBIC, wanted)
     };
+    let failed =
+        report("pages of 30 kB that fail", "pages", Better::Lower, |round| round.pages.failed as f64)
+            .with_goal(OURS, 0.0);
+    let download =
+        report("one download", "Mbit/s", Better::Higher, |round| round.download_mbit).with_ratios();
+    let rival = || {
+        report("a TCP connection that joins it", "% of the path", Better::Higher, |round| round.rival_percent)
+    };
+    if shape.bottleneck != Bottleneck::Queue {
+        let mut loss =
+            report("the lost packets of both", "%", Better::Lower, |round| round.shared_loss_percent);
+        if let Some(of_tcp) =
+            loss.figures.iter().find(|figure| figure.program == CUBIC).map(|figure| figure.quantile(0.5))
+        {
+            loss = loss.with_goal(OURS, of_tcp + EXTRA_LOSS_PERCENT);
+        }
+        return vec![failed, download, rival().with_goal(OURS, 10.0), loss];
+    }
     let is_lossy = shape.loss_percent >= 1.0;
     let mut all = vec![
-        report("pages of 30 kB that fail", "pages", Better::Lower, |round| round.pages.failed as f64)
-            .with_goal(OURS, 0.0),
+        failed,
         times("pages of 30 kB, median", |round| round.pages.median_ms, if is_lossy { 1.0 } else { 1.1 }),
         times("pages of 30 kB, p99", |round| round.pages.p99_ms, 1.1),
-        report("one download", "Mbit/s", Better::Higher, |round| round.download_mbit)
-            .with_ratios()
-            .with_wanted_ratio(CUBIC, if is_lossy { 5.0 } else { 0.9 }),
+        download.with_wanted_ratio(CUBIC, if is_lossy { 5.0 } else { 0.9 }),
         times("small requests beside it, median", |round| round.small.median_ms, 1.1),
     ];
     if shape.is_clean() {
         all.extend([
             report("its lost packets", "%", Better::Lower, |round| round.download_loss_percent)
                 .with_goal(OURS, 5.0),
-            report("a TCP connection that joins it", "% of the path", Better::Higher, |round| {
-                round.rival_percent
-            })
-            .with_goal(OURS, 25.0),
+            rival().with_goal(OURS, 25.0),
         ]);
     }
     all

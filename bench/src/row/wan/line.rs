@@ -11,16 +11,43 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 pub(super) const MBIT: f64 = 50.0;
-/// Packets that would wait longer at the bottleneck are dropped.
-pub(super) const QUEUE: Duration = Duration::from_millis(50);
 /// How late a reordered packet comes.
 const LATE: Duration = Duration::from_millis(5);
 const TICK: Duration = Duration::from_micros(500);
+
+/// What happens to packets beyond the rate of the path.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum Bottleneck {
+    #[default]
+    Queue,
+    ShallowQueue,
+    /// A bucket of tokens, which delays no packet.
+    Policer,
+}
+
+impl Bottleneck {
+    /// A packet is dropped if those before it are this far ahead of the rate.
+    fn depth(self) -> Duration {
+        Duration::from_millis(match self {
+            Self::Queue => 50,
+            Self::ShallowQueue => 3,
+            Self::Policer => 24,
+        })
+    }
+}
+
+impl fmt::Display for Bottleneck {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let kind = if *self == Self::Policer { "a policer with bursts" } else { "a queue" };
+        write!(f, "{kind} of {} ms", self.depth().as_millis())
+    }
+}
 
 /// Loss and reordering apply to each direction.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Shape {
     pub(super) rtt: Duration,
+    pub(super) bottleneck: Bottleneck,
     pub(super) loss_percent: f64,
     pub(super) reorder_percent: f64,
 }
@@ -35,8 +62,9 @@ impl fmt::Display for Shape {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "{} ms, {} % lost, {} % reordered",
+            "{} ms, {}, {} % lost, {} % reordered",
             self.rtt.as_millis(),
+            self.bottleneck,
             self.loss_percent,
             self.reorder_percent
         )
@@ -59,13 +87,14 @@ impl Direction {
     fn offer(&mut self, packet: &[u8], now: Instant) {
         let happens = |percent| fastrand::f64() * 100.0 < percent;
         self.offered += 1;
-        if happens(self.shape.loss_percent) || self.free_at > now + QUEUE {
+        if happens(self.shape.loss_percent) || self.free_at > now + self.shape.bottleneck.depth() {
             self.dropped += 1;
             return;
         }
         self.free_at = self.free_at.max(now) + Duration::from_secs_f64(packet.len() as f64 * 8e-6 / MBIT);
         let late = if happens(self.shape.reorder_percent) { LATE } else { Duration::ZERO };
-        let mut due = self.free_at + self.shape.rtt / 2 + late;
+        let passed_at = if self.shape.bottleneck == Bottleneck::Policer { now } else { self.free_at };
+        let mut due = passed_at + self.shape.rtt / 2 + late;
         while self.packets.contains_key(&due) {
             due += Duration::from_nanos(1);
         }
@@ -140,5 +169,15 @@ mod tests {
         (0..1_000).for_each(|_| direction.offer(&[0; 1_250], now));
         let delays: Vec<_> = direction.packets.keys().map(|due| (*due - now).as_millis()).collect();
         assert_eq!((direction.dropped, delays[0], delays[250]), (749, 40, 90));
+    }
+
+    #[test]
+    fn policer_passes_a_burst_at_once_and_drops_the_rest() {
+        let now = Instant::now();
+        let mut direction = Direction::new(now);
+        direction.shape.bottleneck = Bottleneck::Policer;
+        (0..1_000).for_each(|_| direction.offer(&[0; 1_250], now));
+        assert_eq!(direction.packets.len(), 121);
+        assert!(direction.packets.keys().all(|due| (*due - now).as_millis() == 0));
     }
 }
