@@ -1,4 +1,4 @@
-//! Two servers whose link carries less than 1,500 bytes in a packet, as in many clouds.
+//! Two servers whose link carries less than 1,500 bytes in a packet and drops fragments, as in many clouds.
 
 use std::fs;
 use std::process::Stdio;
@@ -30,8 +30,13 @@ if kind == 'tcp':
     sent, client = os.urandom(300_000), socket.create_connection(to, 10)
     client.sendall(sent); client.shutdown(socket.SHUT_WR); print(client.makefile('rb').read() == sent)
 else:
-    sent, client = os.urandom(1_300), socket.socket(socket.AF_INET6 if ':' in to[0] else socket.AF_INET, socket.SOCK_DGRAM)
+    sent, client = os.urandom(1_300), socket.socket(socket.getaddrinfo(*to)[0][0], socket.SOCK_DGRAM)
     client.settimeout(2); client.sendto(sent, to); print(client.recv(65535) == sent)";
+
+/// The priority is before that of the kernel's reassembly.
+const DROP_FRAGMENTS: &str =
+    "add table inet path; add chain inet path in { type filter hook prerouting priority -500; };
+    add rule inet path in ip frag-off & 0x1fff != 0 drop; add rule inet path in exthdr frag exists drop";
 
 const APP: &str = "app = \"echo\"\n\
     [[services]]\nprotocol = \"tcp\"\ninternal_port = 7000\n[[services.ports]]\nport = 7000\n\
@@ -76,7 +81,7 @@ impl Server {
     }
 }
 
-fn full_packets_arrive_between(ips: [&str; 2]) {
+fn full_packets_arrive_between(ips: [&str; 2], last_tunnel_mtu: u16) {
     let (near, far) = two_hosts();
     let set_mtu = |mtu: &str| {
         for (host, device) in [(&near, "near"), (&far, "far")] {
@@ -84,6 +89,9 @@ fn full_packets_arrive_between(ips: [&str; 2]) {
         }
     };
     set_mtu("1280");
+    for host in [&near, &far] {
+        run(command_in(host, "nft").arg(DROP_FRAGMENTS), TIMEOUT).expect_success();
+    }
     let iad = Server::start(&near, "iad", ips[0], "bootstrap = true");
     let token = iad.skein(&["node", "token"]).expect_success();
     let _lhr = Server::start(&far, "lhr", ips[1], &format!("join = {:?}", token.trim()));
@@ -110,32 +118,31 @@ fn full_packets_arrive_between(ips: [&str; 2]) {
             }
         }
         let id = json_string(&caller["id"]);
-        let exec = [
-            "machines",
-            "exec",
-            &id,
-            "-a",
-            "caller",
-            "--",
-            "python3",
-            "-c",
-            CLIENT,
-            "tcp",
-            "echo.internal",
-            "7000",
-        ];
-        expect_echo(&format!("the private network at {mtu}"), &|| iad.skein(&exec));
+        let exec = ["machines", "exec", &id, "-a", "caller", "--", "python3", "-c", CLIENT];
+        for to in [["tcp", "echo.internal", "7000"], ["udp", "echo.internal", "5000"]] {
+            expect_echo(&format!("{to:?} at {mtu}"), &|| iad.skein(&[&exec[..], &to].concat()));
+        }
     }
+    eventually("the tunnels use the whole path", TIMEOUT, || {
+        let links = iad.json(&["node", "check"])["links"].clone();
+        if [0, 1].iter().all(|index| links[index]["tunnel_mtu"] == last_tunnel_mtu) {
+            Ok(())
+        } else {
+            Err(links)
+        }
+    });
 }
 
 #[test]
 fn full_packets_arrive_between_ipv4_servers() {
     require!(root);
-    full_packets_arrive_between(["10.77.9.1", "10.77.9.2"]);
+    require!("nft");
+    full_packets_arrive_between(["10.77.9.1", "10.77.9.2"], 1_390);
 }
 
 #[test]
 fn full_packets_arrive_between_ipv6_servers() {
     require!(root);
-    full_packets_arrive_between(["[fd77:9::1]", "[fd77:9::2]"]);
+    require!("nft");
+    full_packets_arrive_between(["[fd77:9::1]", "[fd77:9::2]"], 1_370);
 }

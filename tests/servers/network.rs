@@ -29,6 +29,11 @@ fn network_that_would_not_work_is_named_before_and_after_a_join() {
         &["iad-1 does not reach lhr-1 at 10.66.0.20:4281", "open UDP port 51820 of lhr-1"],
     );
     lhr.firewall("");
+    // Only WireGuard's data, whose first byte is 4, and only large packets of it.
+    let chain = "type filter hook input priority 0; udp dport 51820 @th,64,8 4 meta length > 500 drop";
+    lhr.host.sh(&format!("nft 'table inet wall {{ chain in {{ {chain}; }}; }}'")).expect_success();
+    world.refused("skein node check", &["the tunnel from iad-1 to lhr-1", "packets of the full size"]);
+    lhr.firewall("");
     iad.host.sh("ip link set eth0 mtu 1260").expect_success();
     world.refused("skein node check", &["from iad-1 to lhr-1 carries packets of about 1240 bytes"]);
     iad.host.sh("ip link set eth0 mtu 1400").expect_success();
