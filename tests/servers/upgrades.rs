@@ -4,6 +4,7 @@
 //! Both are the built binary by default.
 
 use std::fs;
+use std::time::Duration;
 
 use serde_json::{Value, json};
 
@@ -30,7 +31,38 @@ fn under_load(world: &World, servers: &[Server], work: impl FnOnce()) -> Value {
     load
 }
 
-/// The app is on the last server, and its database on the first.
+/// Runs one connection of pgbench by `.internal` until `/tmp/enough` exists, and prints the number of transactions and the
+/// microseconds of the longest. It prints neither if a transaction or the connection fails. SIGALRM ends its time.
+const PGBENCH: &str = r#"cd /tmp; export PGHOST=db.internal PGUSER=postgres
+until pgbench -i -q; do sleep 1; done
+pgbench -T 9999 -l -P 5 -f /dev/stdin <<END &
+UPDATE pgbench_branches SET bbalance = bbalance + 1;
+\sleep 20 ms
+END
+until [ -e enough ]; do sleep 1; done
+kill -ALRM $! && wait $! && awk '$3 > most { most = $3 } END { print "transactions", NR, most }' pgbench_log.*
+sleep 600"#;
+
+/// Runs `work` beside pgbench in a Machine of this region.
+fn beside_pgbench<T>(world: &World, region: &str, work: impl FnOnce() -> T) -> T {
+    world.laptop.write("/home/bench/script", PGBENCH);
+    let config = "app = 'bench'\nexperimental.exec = ['sh', '/script']
+files = [{ guest_path = '/script', local_path = 'script' }]";
+    world.laptop.write("/home/bench/fly.toml", config);
+    world.run(&format!("cd /home/bench; skein deploy --regions {region} --image oci:/root/postgres:1"));
+    world.laptop.until("skein logs -a bench | tee /dev/stderr | grep progress:");
+    let result = work();
+    world.run("skein ssh console -a bench -C 'touch /tmp/enough'");
+    let summary =
+        world.laptop.until("skein logs -a bench | tee /dev/stderr | grep -o 'transactions [0-9].*'");
+    let numbers = Vec::from_iter(summary.split_whitespace().filter_map(|word| word.parse::<u64>().ok()));
+    let longest = Duration::from_micros(numbers[1]);
+    eprintln!("pgbench made {} transactions, of which the longest took {longest:?}", numbers[0]);
+    assert!(longest < Duration::from_secs(15), "the connection has waited for WireGuard's own timer");
+    result
+}
+
+/// The app and pgbench are on the last server, and their database on the first.
 fn upgrades_fail_no_request(regions: &[&str]) {
     require!(root);
     require!("sshd", "ssh", "sudo", "psql", "busybox", "jq");
@@ -58,7 +90,9 @@ fn upgrades_fail_no_request(regions: &[&str]) {
     let before = connections_of_psql();
     let count = scale().ceil() as usize;
 
-    let load = under_load(&world, &servers, || (0..count).for_each(|_| drop(world.run(UPGRADE))));
+    let load = beside_pgbench(&world, regions[regions.len() - 1], || {
+        under_load(&world, &servers, || (0..count).for_each(|_| drop(world.run(UPGRADE))))
+    });
 
     let once_for_each_node = count..=count * regions.len().min(2);
     let ends = load["ends"].as_object().unwrap().values().map(|ends| ends.as_u64().unwrap() as usize);

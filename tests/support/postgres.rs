@@ -48,6 +48,6 @@ pub(crate) fn add_postgres(laptop: &Host, version: &str) {
         &format!("PGBIN={}/bin", home.display()),
         &format!("VERSION={version}"),
     ];
-    let process = json!({"Entrypoint": ["/entry"], "Cmd": ["postgres", "-h", "0.0.0.0"], "Env": env, "StopSignal": "SIGINT"});
+    let process = json!({"Entrypoint": ["/entry"], "Cmd": ["postgres", "-h", "0.0.0.0,::"], "Env": env, "StopSignal": "SIGINT"});
     Layout::new(laptop.path("/root/postgres")).add(version, process, &[&Layer::busybox().bytes(), &layer]);
 }
