@@ -8,6 +8,7 @@
 mod support;
 
 mod actors;
+mod address_keys;
 mod addresses;
 mod autostart;
 mod backup_stores;
