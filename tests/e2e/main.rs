@@ -38,6 +38,7 @@ mod image_registry;
 mod images;
 mod interrupted;
 mod isolation;
+mod keep_alive;
 mod keys;
 mod lifecycle;
 mod links;
