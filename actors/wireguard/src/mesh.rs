@@ -162,10 +162,9 @@ impl Mesh {
     /// Begins a handshake, unless there is a session.
     pub(crate) fn initiate(&self, remote: TunnelRemote) {
         let Some(tunnel) = self.tunnel(remote) else { return };
-        let mut buffer = [0; MAX_DATAGRAM];
-        let initiation = tunnel.lock().initiate(&mut buffer);
+        let initiation = tunnel.lock().initiate();
         if let Some(initiation) = initiation {
-            self.write(tunnel.endpoint.address, initiation);
+            self.write(tunnel.endpoint.address, &initiation);
         }
     }
 
@@ -315,10 +314,10 @@ impl Mesh {
                 self.refused.fetch_add(1, Ordering::Relaxed);
                 // A sender with a session that this node has lost would keep it for 15 s. A forged datagram causes at
                 // most one handshake at a time.
-                let initiation = session.initiate(&mut buffer);
+                let initiation = session.initiate();
                 drop(session);
                 if let Some(initiation) = initiation {
-                    self.write(tunnel.endpoint.address.or(Some(from)), initiation);
+                    self.write(tunnel.endpoint.address.or(Some(from)), &initiation);
                 }
                 return;
             }
@@ -494,6 +493,22 @@ pub(crate) mod tests {
             while tokio::time::timeout(Duration::from_millis(50), numbers.recv()).await != Ok(Some(2)) {
                 one.send(to_two, &packet(2));
             }
+        })
+        .await;
+    }
+
+    #[tokio::test]
+    async fn laptop_of_a_lost_session_gets_the_packets_that_waited_for_its_address() {
+        with_two_nodes(async |[(node, as_node), (laptop, to_node)], numbers| {
+            let peer = TunnelRemote::Laptop(FIRST_PEER);
+            node.set_endpoint(as_node, None);
+            node.set_endpoint(peer, Some(TunnelEndpoint { address: None, key: laptop.public() }));
+            laptop.send(to_node, &packet(1));
+            assert_eq!(numbers.recv().await, Some(1));
+            node.reset(peer);
+            node.send(peer, &packet(2));
+            laptop.send(to_node, &packet(3));
+            assert_eq!(numbers.recv().await, Some(2));
         })
         .await;
     }

@@ -34,6 +34,8 @@ pub(crate) struct Session {
 /// A handshake whose last message from this node is unanswered.
 struct Handshake {
     message: Vec<u8>,
+    /// False while the address of a user's laptop is unknown.
+    is_sent: bool,
     began_ms: u64,
     repeat_ms: u64,
     /// Packets that wait for the answer to a response. boringtun would begin another handshake for them, and two nodes
@@ -65,13 +67,21 @@ impl Session {
         self.outgoing(result)
     }
 
-    /// Begins a handshake, unless there are keys or one is under way.
-    pub(crate) fn initiate<'b>(&mut self, buffer: &'b mut [u8]) -> Option<&'b [u8]> {
-        if self.has_keys() || self.handshake.is_some() {
+    /// Returns the first message of a handshake, unless there are keys or it has been sent.
+    pub(crate) fn initiate(&mut self) -> Option<Vec<u8>> {
+        if self.has_keys() {
             return None;
         }
-        let result = self.state.format_handshake_initiation(buffer, false);
-        self.outgoing(result)
+        if self.handshake.is_none() {
+            let mut buffer = vec![0; MAX_DATAGRAM];
+            let result = self.state.format_handshake_initiation(&mut buffer, false);
+            self.outgoing(result)?;
+        } else if self.handshake.as_ref()?.is_sent {
+            return None;
+        }
+        let handshake = self.handshake.as_mut()?;
+        handshake.is_sent = true;
+        Some(handshake.message.clone())
     }
 
     /// The handshake message or keepalive that is due.
@@ -91,8 +101,13 @@ impl Session {
     pub(crate) fn await_answer(&mut self, message: &[u8]) {
         let began_ms = clock::monotonic_ms();
         let held = self.handshake.take().map(|earlier| earlier.held).unwrap_or_default();
-        self.handshake =
-            Some(Handshake { message: message.to_vec(), began_ms, repeat_ms: began_ms + REPEAT_MS, held });
+        self.handshake = Some(Handshake {
+            message: message.to_vec(),
+            is_sent: self.remote_address.is_some(),
+            began_ms,
+            repeat_ms: began_ms + REPEAT_MS,
+            held,
+        });
     }
 
     /// Notes that both sides have keys. If that ends a handshake, returns the datagrams of the packets that have waited.
