@@ -147,10 +147,11 @@ impl TrafficLog {
     fn add_to_outage(&mut self, finished: &Finished) {
         let due = millis(finished.due);
         let end = millis(finished.due + finished.took);
-        // If no disturbance came before the request, it belongs to the first one that began while it was in
-        // flight.
-        let before_due = self.outages.iter().rposition(|outage| outage.at_ms <= due);
-        let index = before_due.or_else(|| self.outages.iter().position(|outage| outage.at_ms <= end));
+        // A request belongs to the last disturbance before its answer was overdue. If there is none, it belongs to the
+        // first one that began while it was in flight.
+        let overdue = end.min(due + (self.latencies.quantile_ms(0.5) * 2.0) as u64);
+        let earlier = self.outages.iter().rposition(|outage| outage.at_ms <= overdue);
+        let index = earlier.or_else(|| self.outages.iter().position(|outage| outage.at_ms <= end));
         let outage = match index {
             Some(index) => &mut self.outages[index],
             None => {
@@ -258,4 +259,34 @@ impl SecondLog {
 /// The whole milliseconds of a time.
 pub(super) fn millis(time: Duration) -> u64 {
     time.as_millis() as u64
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn request_that_a_fault_meets_in_flight_does_not_prolong_the_outage_before() {
+        let request = |due_ms, took_ms, result| Finished {
+            app: "shop".parse().unwrap(),
+            request: "GET /".into(),
+            is_write: false,
+            from: "iad".parse().unwrap(),
+            due: Duration::from_millis(due_ms),
+            took: Duration::from_millis(took_ms),
+            attempts: 1,
+            request_id: None,
+            answering_app: None,
+            result,
+        };
+        let failure = Err(Problem { text: "502".into(), code: None });
+        let mut log = TrafficLog::default();
+        log.on_request(request(0, 200, Ok(())));
+        log.on_disturbance(Duration::from_secs(1), "restart".into());
+        log.on_disturbance(Duration::from_secs(9), "kill".into());
+        log.on_request(request(3_000, 10_000, failure.clone()));
+        log.on_request(request(8_900, 2_000, failure));
+        let outages = Vec::from_iter(log.outages.iter().map(|outage| (outage.failed, outage.lasted_ms)));
+        assert_eq!(outages, [(1, 2_000), (1, 0)]);
+    }
 }
