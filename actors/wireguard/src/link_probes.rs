@@ -74,6 +74,25 @@ impl LinkProbes {
         }
     }
 
+    /// Ends the detour around a tunnel as soon as it has a new session, and probes its size before a connection sends its
+    /// first full packet. Never returns.
+    pub(crate) async fn follow_handshakes(&self) {
+        let mut handshakes = self.delivery.mesh.handshakes();
+        loop {
+            // The regular probes make up for a handshake that is missed here.
+            let Ok(node) = handshakes.recv().await else { continue };
+            self.sizes.probe(node);
+            let mut links = self.links();
+            let link = links.entry(node).or_default();
+            link.handshake_ended(clock::monotonic_ms());
+            if !link.is_lost() {
+                let mut relays = BTreeMap::clone(&self.delivery.relays());
+                relays.remove(&node);
+                self.delivery.set_relays(relays);
+            }
+        }
+    }
+
     /// Tells the other nodes that their sessions with this process end.
     pub(crate) fn announce_closing(&self) {
         let Delivery { here, mesh, .. } = &*self.delivery;

@@ -235,7 +235,7 @@ impl PacketRouter {
             });
         };
         tokio::select! {
-            () = inner.probes.sizes.follow_handshakes() => Ok(()),
+            () = inner.probes.follow_handshakes() => Ok(()),
             ended = inner.delivery.mesh.run(receive, cancel) => {
                 inner.probes.announce_closing();
                 ended

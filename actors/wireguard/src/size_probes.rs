@@ -76,17 +76,6 @@ impl SizeProbes {
         }
     }
 
-    /// Probes each new session at once, before a connection sends its first full packet. Never returns.
-    pub(crate) async fn follow_handshakes(&self) {
-        let mut handshakes = self.delivery.mesh.handshakes();
-        loop {
-            // A tunnel whose handshake is missed here gets its probes while it is in use.
-            if let Ok(node) = handshakes.recv().await {
-                self.probe(node);
-            }
-        }
-    }
-
     pub(crate) fn receive(&self, node: NodeNumber, message: SizeMessage) {
         match message {
             SizeMessage::Probe(size) => self.send(node, SizeMessage::ProbeAnswer(size)),

@@ -73,8 +73,6 @@ pub struct TunnelHealth {
     since_ms: Option<u64>,
     /// When the other end was last heard.
     heard_ms: Option<u64>,
-    /// Whether the last probe of the other end said that it has heard this node at all.
-    was_heard: bool,
     /// Whether the other end hears nothing from this node.
     lost: bool,
 }
@@ -99,14 +97,16 @@ impl TunnelHealth {
         *self = Self { lost: self.lost, ..Self::default() };
     }
 
+    /// Called when a handshake has passed in both directions. Earlier silence no longer counts.
+    pub fn handshake_ended(&mut self, now_ms: u64) {
+        self.since_ms = None;
+        self.heard_ms = Some(now_ms);
+    }
+
     /// Called for each probe that is received. `peer_heard_ms` is the time since the other end heard this
     /// node.
     pub fn probe_received(&mut self, peer_heard_ms: Option<u64>, now_ms: u64) -> Option<TunnelChange> {
         self.heard_ms = Some(now_ms);
-        // The other end has restarted or was idle, so the earlier probes do not count.
-        if std::mem::replace(&mut self.was_heard, peer_heard_ms.is_some()) && peer_heard_ms.is_none() {
-            self.since_ms = None;
-        }
         let has_probed = self.since_ms.is_some_and(|since| now_ms.saturating_sub(since) > SILENT_MS);
         let hears_nothing = peer_heard_ms.is_none_or(|heard| heard > SILENT_MS);
         match (hears_nothing && has_probed, self.lost) {
@@ -181,8 +181,10 @@ mod tests {
         tunnel.probe_received(Some(0), 13_000);
         assert!(!tunnel.is_cut(13_000 + SILENT_MS) && tunnel.is_cut(13_001 + SILENT_MS));
         let mut restarted = tunnel;
+        restarted.handshake_ended(16_000);
+        assert!(!restarted.is_cut(16_000));
         assert_eq!(restarted.probe_received(None, 16_000), None);
-        assert_eq!(tunnel.probe_received(Some(3_000), 16_000), Some(TunnelChange::OneWay));
+        assert_eq!(tunnel.probe_received(None, 16_000), Some(TunnelChange::OneWay));
         assert!(tunnel.is_cut(16_000), "the other end hears nothing");
         assert_eq!(tunnel.probe_received(Some(100), 19_000), Some(TunnelChange::Restored));
         assert!(!tunnel.is_cut(19_000));
