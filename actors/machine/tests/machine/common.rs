@@ -50,11 +50,11 @@ impl Node {
     /// A node that waits only 100 ms until a Machine listens, and then routes requests to it
     /// anyway.
     pub(crate) async fn with_short_listen_timeout() -> Self {
-        Self::with_listen_timeout_100ms(Isolation::Portable).await
+        Self::with_listen_timeout(Isolation::Portable, Duration::from_millis(100)).await
     }
 
-    pub(crate) async fn with_listen_timeout_100ms(isolation: Isolation) -> Self {
-        Self::with(tempfile::tempdir().unwrap(), Duration::ZERO, Duration::from_millis(100), isolation).await
+    pub(crate) async fn with_listen_timeout(isolation: Isolation, timeout: Duration) -> Self {
+        Self::with(tempfile::tempdir().unwrap(), Duration::ZERO, timeout, isolation).await
     }
 
     async fn with(

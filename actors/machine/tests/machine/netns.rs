@@ -125,7 +125,7 @@ async fn connections_to_a_machine_are_not_limited_by_ports_in_time_wait() {
     if !runs_as_root("ports") {
         return;
     }
-    let node = Node::with_listen_timeout_100ms(Isolation::Netns).await;
+    let node = Node::with_listen_timeout(Isolation::Netns, Duration::from_millis(100)).await;
     let id = node.create(server(json!({}))).await.id;
     node.wait_for_state(id, Started).await;
     node.wait_for_record(id, |record| record.healthy).await;
@@ -156,7 +156,8 @@ async fn proxy_reaches_the_private_address_and_a_loopback_bind_is_reported() {
     if !runs_as_root("processes of a Machine") {
         return;
     }
-    let node = Node::with_listen_timeout_100ms(Isolation::Netns).await;
+    // The report is made once, so the process must have bound its socket by then.
+    let node = Node::with_listen_timeout(Isolation::Netns, Duration::from_secs(3)).await;
     let reachable = node.create(server(json!({}))).await.id;
     node.wait_for_state(reachable, Started).await;
     node.wait_for_record(reachable, |record| record.healthy).await;
