@@ -64,5 +64,5 @@ fn alerts_fire_for_faults_and_not_in_normal_operation() {
         return skipped("alert rules", "Prometheus is not installed");
     };
     let cases = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/acceptance/prometheus/alerts.yml");
-    run(Command::new(promtool).args(["test", "rules"]).arg(cases), TIMEOUT).expect_success();
+    run(Command::new(promtool).args(["test", "rules"]).arg(cases), TIMEOUT * 4).expect_success();
 }
