@@ -1,10 +1,13 @@
 //! Simulated latencies and network faults of the links between nodes: decides what happens to each packet.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 
 use crate::random::Random;
+
+/// The maximum delay that a rate limit may add. Further packets are dropped, as in a router with a full buffer.
+const MAX_BACKLOG: Duration = Duration::from_millis(250);
 
 /// The faults for packets that are sent to one other node. Each direction of a link has its own rule, which the
 /// sending node applies. The default rule changes nothing.
@@ -105,6 +108,64 @@ impl LinkRule {
         }
         let jitter = if self.jitter_us > 0 { (rng.fraction() * self.jitter_us as f64) as u64 } else { 0 };
         PacketVerdict::Send { delay: Duration::from_micros(self.delay_us.saturating_add(jitter)), copies }
+    }
+}
+
+/// What one direction of a link remembers of its earlier packets.
+#[derive(Debug, Clone, Copy)]
+pub struct LinkState {
+    /// The time at which the last packet that was not reordered is due. Jitter alone does not reorder packets.
+    last_due: Instant,
+    /// The time at which a rate-limited link can send the next packet.
+    free_at: Instant,
+    /// Whether the last packet was lost.
+    was_lost: bool,
+}
+
+/// When and how a packet is sent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Departure {
+    pub due: Instant,
+    /// 1, or 2 for a duplicated packet.
+    pub copies: u8,
+    /// Whether it waits for earlier packets because of a rate limit.
+    pub is_throttled: bool,
+    pub is_reordered: bool,
+}
+
+impl LinkState {
+    pub fn new(now: Instant) -> Self {
+        Self { last_due: now, free_at: now, was_lost: false }
+    }
+
+    /// Applies `rule` to the next packet, of `size` bytes. Returns `None` if the packet is dropped.
+    pub fn schedule(
+        &mut self,
+        rule: &LinkRule,
+        size: usize,
+        now: Instant,
+        rng: &mut impl Random,
+    ) -> Option<Departure> {
+        let verdict = rule.after(self.was_lost).verdict(rng);
+        self.was_lost = verdict == PacketVerdict::Drop;
+        let PacketVerdict::Send { delay, copies } = verdict else { return None };
+        let mut due = now + delay;
+        let is_throttled = rule.rate > 0 && self.free_at > now;
+        if rule.rate > 0 {
+            let free_at = self.free_at.max(now);
+            if free_at - now > MAX_BACKLOG {
+                return None;
+            }
+            self.free_at = free_at + Duration::from_secs_f64(size as f64 / rule.rate as f64);
+            due += self.free_at - now;
+        }
+        // The verdict on a packet that overtakes others has no delay.
+        let is_reordered = rule.reorder > 0.0 && delay.is_zero() && rule.delay_us + rule.jitter_us > 0;
+        if !is_reordered {
+            due = due.max(self.last_due);
+            self.last_due = due;
+        }
+        Some(Departure { due, copies, is_throttled, is_reordered })
     }
 }
 

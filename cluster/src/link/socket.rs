@@ -8,20 +8,15 @@ use std::pin::Pin;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll};
-use std::time::{Duration, Instant};
 
 use quinn::udp::{RecvMeta, Transmit};
 use quinn::{AsyncUdpSocket, UdpPoller};
-use skein_model::fault::PacketVerdict;
+use skein_model::fault::{Departure, LinkState};
 
 use super::queue::{DelayedBatch, Queue, queue};
 use super::{LinkTable, ShapedLink, canonical};
 use skein_clock as clock;
 use skein_entropy::Entropy;
-
-/// The maximum delay that a rate limit may add. Further packets are dropped, as in a router with a
-/// full buffer.
-const MAX_BACKLOG: Duration = Duration::from_millis(250);
 
 /// Wraps `socket` so that the rules in `table` apply. The returned future sends delayed packets and
 /// must be spawned.
@@ -50,63 +45,6 @@ struct Links {
     states: BTreeMap<SocketAddr, LinkState>,
 }
 
-#[derive(Clone, Copy)]
-struct LinkState {
-    /// The time at which the last packet that was not reordered is due. Jitter alone does not
-    /// reorder packets.
-    last_due: Instant,
-    /// The time at which a rate-limited link can send the next packet.
-    free_at: Instant,
-    /// Whether the last packet was lost.
-    was_lost: bool,
-}
-
-/// The effect of the rules on a packet.
-enum PacketSchedule {
-    Drop,
-    /// The packet is sent at once, in this number of copies.
-    Now(u8),
-    /// The packet is sent at this time, in this number of copies.
-    At(Instant, u8),
-}
-
-impl Links {
-    fn schedule(
-        &mut self,
-        destination: SocketAddr,
-        size: usize,
-        ShapedLink { rule, counters }: &ShapedLink,
-        now: Instant,
-    ) -> PacketSchedule {
-        let start = LinkState { last_due: now, free_at: now, was_lost: false };
-        let state = self.states.entry(destination).or_insert(start);
-        let verdict = rule.after(state.was_lost).verdict(&mut self.entropy);
-        state.was_lost = verdict == PacketVerdict::Drop;
-        let PacketVerdict::Send { delay, copies } = verdict else { return PacketSchedule::Drop };
-        let mut due = now + delay;
-        if rule.rate > 0 {
-            let free_at = state.free_at.max(now);
-            if free_at - now > MAX_BACKLOG {
-                return PacketSchedule::Drop;
-            }
-            if free_at > now {
-                counters.throttled.fetch_add(1, Ordering::Relaxed);
-            }
-            state.free_at = free_at + Duration::from_secs_f64(size as f64 / rule.rate as f64);
-            due += state.free_at - now;
-        }
-        // The verdict on a packet that overtakes others has no delay.
-        let is_reordered = rule.reorder > 0.0 && delay.is_zero() && rule.delay_us + rule.jitter_us > 0;
-        if is_reordered {
-            counters.reordered.fetch_add(1, Ordering::Relaxed);
-        } else {
-            due = due.max(state.last_due);
-            state.last_due = due;
-        }
-        if due <= now { PacketSchedule::Now(copies) } else { PacketSchedule::At(due, copies) }
-    }
-}
-
 impl ShapedSocket {
     fn send_shaped(&self, transmit: &Transmit<'_>, link: &ShapedLink) -> io::Result<()> {
         let ShapedLink { rule, counters } = link;
@@ -120,22 +58,22 @@ impl ShapedSocket {
         for contents in transmit.contents.chunks(size.max(1)) {
             let now = clock::now();
             let destination = canonical(transmit.destination);
-            let (schedule, order) = {
+            let (departure, order) = {
                 let mut links = self.links.lock().unwrap_or_else(PoisonError::into_inner);
-                links.order += 1;
-                (links.schedule(destination, contents.len(), link, now), links.order)
+                let Links { entropy, order, states } = &mut *links;
+                *order += 1;
+                let state = states.entry(destination).or_insert(LinkState::new(now));
+                (state.schedule(rule, contents.len(), now, entropy), *order)
             };
-            let (due, copies) = match schedule {
-                PacketSchedule::Drop => {
-                    counters.dropped.fetch_add(1, Ordering::Relaxed);
-                    continue;
-                }
-                // If the socket cannot send now, the packet is queued like a delayed packet.
-                PacketSchedule::Now(copies) => (now, copies),
-                PacketSchedule::At(due, copies) => (due, copies),
+            let Some(Departure { due, copies, is_throttled, is_reordered }) = departure else {
+                counters.dropped.fetch_add(1, Ordering::Relaxed);
+                continue;
             };
+            counters.throttled.fetch_add(is_throttled.into(), Ordering::Relaxed);
+            counters.reordered.fetch_add(is_reordered.into(), Ordering::Relaxed);
             for _ in 0..copies {
                 let packet = Transmit { contents, segment_size, ..transmit.clone() };
+                // If the socket cannot send now, the packet is queued like a delayed packet.
                 if due <= now && self.inner.try_send(&packet).is_ok() {
                     continue;
                 }
