@@ -8,6 +8,7 @@
 //! *worker*, it runs Machines, and admits or refuses the requests that edges send to them.
 
 pub mod age;
+pub mod app_faults;
 pub mod attr;
 pub mod build;
 pub mod cluster_view;

@@ -5,7 +5,7 @@
 
 pub mod outside;
 
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use ipnet::Ipv6Net;
 
@@ -105,6 +105,14 @@ impl PrivateAddress {
     /// Whether this is a Flycast address. Number 0 belongs to the node's own servers, see [`server`].
     pub fn is_flycast(self) -> bool {
         self.node == FLYCAST && self.number != 0 && !self.is_peer()
+    }
+}
+
+/// The location of an address, if it is in a private network.
+pub fn private_address(ip: IpAddr) -> Option<PrivateAddress> {
+    match ip {
+        IpAddr::V6(ip) => PrivateAddress::of(ip),
+        IpAddr::V4(_) => None,
     }
 }
 

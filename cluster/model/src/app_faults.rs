@@ -1,0 +1,260 @@
+//! The faults that `skein chaos` injects between Machines: the body of `PUT /skein/v1/faults/apps`.
+//!
+//! A fault names its sides by what they are, and each node compares them with its cluster view. So a fault also applies
+//! to Machines that are created while it lasts.
+
+use std::net::IpAddr;
+
+use serde::{Deserialize, Serialize};
+
+use crate::cluster_view::{ClusterView, MachineView};
+use crate::fault::LinkRule;
+use crate::machine::EXTERNAL_KEY;
+use crate::sixpn::{self, PrivateAddress};
+use crate::{AppName, MachineId, NodeNumber, RegionCode};
+
+/// The longest delay of a packet, in microseconds: an hour.
+const MAX_DELAY_US: u64 = 3_600_000_000;
+
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct AppFault {
+    /// The number of the fault in its testbed. The metrics of its effects have it as a label.
+    pub id: u64,
+    pub from: Vec<Selector>,
+    pub to: Vec<Selector>,
+    /// Whether only what goes from `from` to `to` is affected.
+    pub one_way: bool,
+    pub effect: AppEffect,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum AppEffect {
+    /// The rule applies to the packets of each pair of Machines.
+    Link(LinkRule),
+    /// The TCP connections are reset that are open when a node gets the fault.
+    ResetOpen,
+    /// The same, and each new TCP connection is reset after its handshake.
+    ResetAll,
+    /// New TCP connections are refused.
+    Refuse,
+    /// Changes nothing. Nodes measure how long `from` waits for the answers of `to`.
+    Measure,
+}
+
+/// A part of one side of a fault.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Selector {
+    Machines(MachineFilter),
+    /// All Machines that the other side does not name.
+    Others,
+    /// All hosts outside the cluster.
+    Outside,
+}
+
+/// Selects the Machines that match all fields that are set.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct MachineFilter {
+    pub app: Option<AppName>,
+    pub region: Option<RegionCode>,
+    pub node: Option<NodeNumber>,
+    pub id: Option<MachineId>,
+}
+
+/// A Machine, with everything by which faults select it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct MachineIdentity {
+    pub app: AppName,
+    pub region: RegionCode,
+    pub node: NodeNumber,
+    pub id: MachineId,
+    /// Whether it stands for an existing server, and so has no network interface.
+    pub is_external: bool,
+}
+
+/// The sender or the receiver of a packet.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Party {
+    Machine(MachineIdentity),
+    /// The proxy, on behalf of one of these Machines.
+    Proxy(Vec<MachineIdentity>),
+    Outside,
+}
+
+impl MachineFilter {
+    pub fn matches(&self, machine: &MachineIdentity) -> bool {
+        self.app.as_ref().is_none_or(|app| *app == machine.app)
+            && self.region.is_none_or(|region| region == machine.region)
+            && self.node.is_none_or(|node| node == machine.node)
+            && self.id.is_none_or(|id| id == machine.id)
+    }
+}
+
+impl MachineIdentity {
+    /// Whether the Machine belongs to one side of a fault.
+    pub fn is_in(&self, side: &[Selector], other_side: &[Selector]) -> bool {
+        let is_named = |side: &[Selector]| {
+            side.iter().any(|selector| matches!(selector, Selector::Machines(filter) if filter.matches(self)))
+        };
+        is_named(side) || (side.contains(&Selector::Others) && !is_named(other_side))
+    }
+
+    fn of(cluster_view: &ClusterView, machine: &MachineView) -> Option<Self> {
+        Some(Self {
+            app: cluster_view.cluster_store.app(machine.record.app)?.name.clone(),
+            region: machine.region,
+            node: machine.node,
+            id: machine.record.id,
+            is_external: machine
+                .last_config()
+                .is_some_and(|config| config.metadata.contains_key(EXTERNAL_KEY)),
+        })
+    }
+}
+
+impl Party {
+    /// Who has the address `ip`, as seen from the node `here`. If the proxy has it, `proxied_to` is the Machine that the
+    /// proxy has chosen, if that is known. Returns `None` for laptops and for the node's own servers, such as DNS.
+    pub fn at(
+        cluster_view: &ClusterView,
+        here: NodeNumber,
+        ip: IpAddr,
+        proxied_to: Option<MachineId>,
+    ) -> Option<Self> {
+        let identity = |machine: &MachineView| MachineIdentity::of(cluster_view, machine);
+        if cluster_view.cluster_store.is_proxied_at(here, ip) {
+            if let Some(machine) = proxied_to.and_then(|id| cluster_view.machine(id)) {
+                return Some(Self::Proxy(vec![identity(machine)?]));
+            }
+            let app = cluster_view.apps.get(&cluster_view.cluster_store.app_of_address(ip)?)?;
+            let machines = app.machines.values().filter(|machine| !machine.record.state.is_final());
+            return Some(Self::Proxy(machines.filter_map(|machine| identity(machine)).collect()));
+        }
+        let Some(PrivateAddress { node, number, .. }) = sixpn::private_address(ip) else {
+            return Some(Self::Outside);
+        };
+        let mut machines = cluster_view.nodes.get(&node)?.machines.values();
+        let machine =
+            machines.find(|machine| machine.record.number == number && !machine.record.state.is_final())?;
+        identity(machine).map(Self::Machine)
+    }
+
+    /// Whether the party belongs to `side`. The proxy does if all Machines do that it may choose.
+    fn is_in(&self, side: &[Selector], other_side: &[Selector]) -> bool {
+        let includes = |machine: &MachineIdentity| machine.is_in(side, other_side);
+        match self {
+            Self::Machine(machine) => includes(machine),
+            Self::Proxy(machines) => !machines.is_empty() && machines.iter().all(includes),
+            Self::Outside => side.contains(&Selector::Outside),
+        }
+    }
+}
+
+impl AppFault {
+    /// Whether `first` belongs to the side `from`, and `second` to the side `to`.
+    pub fn leads(&self, first: &Party, second: &Party) -> bool {
+        first.is_in(&self.from, &self.to) && second.is_in(&self.to, &self.from)
+    }
+
+    /// Whether the fault affects a packet from `sender` to `receiver`.
+    pub fn affects(&self, sender: &Party, receiver: &Party) -> bool {
+        self.leads(sender, receiver) || (!self.one_way && self.leads(receiver, sender))
+    }
+
+    /// Whether the node of the Machine `own` resets its open connections with `other`. Of two Machines only one does,
+    /// since the node that gets the fault later would also reset the connection that has replaced the broken one.
+    pub fn resets_at(&self, own: &Party, other: &Party) -> bool {
+        let is_turn_of_other = matches!(
+            (own, other),
+            (Party::Machine(own), Party::Machine(other)) if !other.is_external && other.id < own.id
+        );
+        let is_due = match self.effect {
+            AppEffect::ResetAll => true,
+            AppEffect::ResetOpen => !is_turn_of_other,
+            AppEffect::Link(_) | AppEffect::Refuse | AppEffect::Measure => false,
+        };
+        is_due && self.affects(own, other)
+    }
+
+    /// Returns a description of the first value that is out of range, or `None` if all values are valid.
+    pub fn problem(&self) -> Option<&'static str> {
+        let AppEffect::Link(rule) = self.effect else { return None };
+        if rule.delay_us.max(rule.jitter_us) > MAX_DELAY_US {
+            return Some("a delay is at most an hour");
+        }
+        let are_shares =
+            [rule.loss, rule.duplicate, rule.reorder].iter().all(|share| (0.0..=1.0).contains(share));
+        (!are_shares).then_some("loss, duplicate and reorder are from 0 to 1")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn identity(app: &str, region: &str, id: u64) -> MachineIdentity {
+        MachineIdentity {
+            app: app.parse().unwrap(),
+            region: region.parse().unwrap(),
+            node: NodeNumber(1),
+            id: MachineId::from_bits(id),
+            is_external: false,
+        }
+    }
+
+    fn machine(app: &str, region: &str, id: u64) -> Party {
+        Party::Machine(identity(app, region, id))
+    }
+
+    fn side(app: &str, region: Option<&str>) -> Selector {
+        let region = region.map(|region| region.parse().unwrap());
+        Selector::Machines(MachineFilter { app: app.parse().ok(), region, ..MachineFilter::default() })
+    }
+
+    fn reset(from: Selector, to: Selector) -> AppFault {
+        AppFault { id: 1, from: vec![from], to: vec![to], one_way: false, effect: AppEffect::ResetOpen }
+    }
+
+    #[test]
+    fn fault_affects_both_directions_unless_it_is_one_way() {
+        let fault = reset(side("db", Some("lhr")), side("db", Some("iad")));
+        let london = machine("db", "lhr", 1);
+        let virginia = machine("db", "iad", 2);
+        assert!(fault.affects(&london, &virginia) && fault.affects(&virginia, &london));
+        assert!(!fault.affects(&machine("web", "lhr", 3), &virginia));
+        let fault = AppFault { one_way: true, ..fault };
+        assert!(fault.affects(&london, &virginia) && !fault.affects(&virginia, &london));
+    }
+
+    #[test]
+    fn others_are_neither_the_app_itself_nor_outside() {
+        let fault = reset(side("db", None), Selector::Others);
+        let database = machine("db", "iad", 1);
+        assert!(fault.affects(&machine("web", "iad", 2), &database));
+        assert!(!fault.affects(&machine("db", "lhr", 3), &database));
+        assert!(!fault.affects(&database, &Party::Outside));
+    }
+
+    #[test]
+    fn proxy_is_affected_if_all_its_candidates_are() {
+        let web = machine("web", "iad", 1);
+        let undecided = Party::Proxy(vec![identity("db", "iad", 2), identity("db", "lhr", 3)]);
+        assert!(reset(side("web", None), side("db", None)).affects(&web, &undecided));
+        let narrowed = reset(side("web", None), side("db", Some("lhr")));
+        assert!(!narrowed.affects(&web, &undecided) && !narrowed.affects(&web, &Party::Proxy(Vec::new())));
+        assert!(narrowed.affects(&web, &Party::Proxy(vec![identity("db", "lhr", 3)])));
+    }
+
+    #[test]
+    fn open_connection_is_reset_at_one_end_that_has_an_interface() {
+        let fault = reset(side("web", None), side("db", None));
+        let web = machine("web", "iad", 2);
+        let database = machine("db", "iad", 1);
+        assert_ne!(fault.resets_at(&web, &database), fault.resets_at(&database, &web));
+        let external = Party::Machine(MachineIdentity { is_external: true, ..identity("db", "iad", 1) });
+        assert!(fault.resets_at(&web, &external));
+    }
+}
