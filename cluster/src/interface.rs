@@ -54,6 +54,11 @@ pub trait Router: fmt::Debug + Send + Sync {
     fn reset_if_stale(&self, interface: &Interface, connection: FlowAddresses) -> bool;
 }
 
+/// Lists the TCP connections of a Machine whose other end is outside of it. The Machine is `from` in each.
+pub trait OpenConnections: fmt::Debug + Send + Sync {
+    fn list(&self) -> BoxFuture<'_, io::Result<Vec<FlowAddresses>>>;
+}
+
 /// The network interface of a Machine, open while the Machine's process runs.
 #[derive(Debug)]
 pub struct Interface {
@@ -62,6 +67,7 @@ pub struct Interface {
     pub network: NetworkId,
     /// The Machine's address in the private IPv6 network. The whole /112 around the address belongs to the Machine.
     pub address: Ipv6Addr,
+    pub connections: Box<dyn OpenConnections>,
     device: Arc<AsyncFd<File>>,
     has_offloads: bool,
 }
@@ -76,6 +82,7 @@ impl Interface {
         network: NetworkId,
         address: Ipv6Addr,
         device: OwnedFd,
+        connections: Box<dyn OpenConnections>,
     ) -> io::Result<Self> {
         let has_offloads = tun::has_header(&device);
         if has_offloads && let Err(error) = tun::enable_offloads(&device) {
@@ -84,7 +91,7 @@ impl Interface {
         let device = File::from(device);
         #[allow(unsafe_code, reason = "the file keeps its descriptor open until it is dropped")]
         let device = unsafe { AsyncFd::register_with_interest(device, Interest::READABLE) }?;
-        Ok(Self { machine, network, address, device: Arc::new(device), has_offloads })
+        Ok(Self { machine, network, address, connections, device: Arc::new(device), has_offloads })
     }
 
     /// Passes each packet from the Machine to the router until the interface is removed.

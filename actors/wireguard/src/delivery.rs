@@ -227,9 +227,21 @@ mod tests {
     use std::net::Ipv6Addr;
     use std::os::unix::net::UnixDatagram;
 
+    use skein_cluster::BoxFuture;
+    use skein_cluster::interface::OpenConnections;
+    use skein_model::sixpn::FlowAddresses;
     use skein_model::{MachineId, NetworkId};
 
     use super::*;
+
+    #[derive(Debug)]
+    struct NoConnections;
+
+    impl OpenConnections for NoConnections {
+        fn list(&self) -> BoxFuture<'_, io::Result<Vec<FlowAddresses>>> {
+            Box::pin(async { Ok(Vec::new()) })
+        }
+    }
 
     #[tokio::test]
     async fn broken_interface_counts_as_absent_and_only_a_full_one_as_full() {
@@ -238,7 +250,8 @@ mod tests {
         device.set_nonblocking(true).unwrap();
         let id = MachineId::from_bits(1);
         let address = Ipv6Addr::LOCALHOST;
-        let interface = Interface::new(id, NetworkId(1), address, device.into()).unwrap();
+        let interface =
+            Interface::new(id, NetworkId(1), address, device.into(), Box::new(NoConnections)).unwrap();
         let mut outcomes = std::iter::repeat_with(|| write(&interface, &[0; 40]));
         assert_eq!(outcomes.find(|outcome| *outcome != Outcome::Delivered), Some(Outcome::Full));
         drop(machine);

@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use procfs::net::TcpState;
 use procfs::process::Process;
-use skein_cluster::NamespaceSockets;
-use skein_cluster::interface::{Interface, Router};
+use skein_cluster::interface::{Interface, OpenConnections, Router};
 use skein_cluster::statics::StaticFiles;
+use skein_cluster::{BoxFuture, NamespaceSockets};
 use skein_model::sixpn::{FlowAddresses, GLOBAL_SERVICES_V6};
 use skein_model::{MachineId, NetworkId};
 use tokio::task::spawn_blocking;
@@ -57,10 +57,11 @@ impl NetworkAccess {
         }
     }
 
-    /// Passes the Machine's packets to the router until the interface is gone. `adopted_init` is the process id of
-    /// the machine-init if an earlier process of this node started it.
-    pub(crate) async fn relay(&self, device: OwnedFd, adopted_init: Option<i32>) {
-        let interface = match Interface::new(self.machine, self.network, self.address, device) {
+    /// Passes the Machine's packets to the router until the interface is gone. `init` is the process id of the
+    /// machine-init, and `adopted_init` too if an earlier process of this node started it.
+    pub(crate) async fn relay(&self, device: OwnedFd, init: i32, adopted_init: Option<i32>) {
+        let connections = Box::new(ConnectionsOfProcess(init));
+        let interface = match Interface::new(self.machine, self.network, self.address, device, connections) {
             Ok(interface) => Arc::new(interface),
             Err(error) => {
                 return tracing::error!(machine = %self.machine, %error, "the counters of the Machine's network interface can't be read");
@@ -70,8 +71,8 @@ impl NetworkAccess {
             self.router.until_open().await;
             self.router.attach(&interface);
             let resetting = async {
-                if let Some(init) = adopted_init
-                    && let Err(error) = self.reset_stale_connections(&interface, init).await
+                if adopted_init.is_some()
+                    && let Err(error) = self.reset_stale_connections(&interface).await
                 {
                     tracing::warn!(machine = %self.machine, %error, "connections from before the node's restart can't be reset");
                 }
@@ -93,10 +94,10 @@ impl NetworkAccess {
 
     /// Resets the TCP connections that ended at an earlier process of this node. A program that only reads would wait
     /// on them for ever.
-    async fn reset_stale_connections(&self, interface: &Interface, init: i32) -> io::Result<()> {
+    async fn reset_stale_connections(&self, interface: &Interface) -> io::Result<()> {
         let (min_rounds, max_rounds) = RESET_ROUNDS;
         for round in 1..=max_rounds {
-            let connections = spawn_blocking(move || external_connections(init)).await??;
+            let connections = interface.connections.list().await?;
             let mut stale = 0;
             for batch in connections.chunks(RESET_BATCH) {
                 stale += batch
@@ -121,6 +122,17 @@ impl NetworkAccess {
             return Ok(());
         }
         self.sockets.add_address(GLOBAL_SERVICES_V6).await
+    }
+}
+
+/// The connections in the network of the process with this id.
+#[derive(Debug)]
+struct ConnectionsOfProcess(i32);
+
+impl OpenConnections for ConnectionsOfProcess {
+    fn list(&self) -> BoxFuture<'_, io::Result<Vec<FlowAddresses>>> {
+        let pid = self.0;
+        Box::pin(async move { spawn_blocking(move || external_connections(pid)).await? })
     }
 }
 

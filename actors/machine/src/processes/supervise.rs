@@ -141,13 +141,13 @@ async fn exchange_messages(
     report: &impl Fn(ProcessEvent),
 ) -> ProcessEvent {
     let (read, mut write) = connection.stream.into_split();
-    let Orders { messages, suspension, kill, network, commands, freezer, init_pid: _ } = &mut orders;
+    let Orders { messages, suspension, kill, network, commands, freezer, init_pid } = &mut orders;
     let network: Option<&NetworkAccess> = network.as_ref();
     let commands: &RunningCommands = commands;
     let (device_sender, device) = oneshot::channel();
     let relay = async {
         if let (Some(network), Ok(device)) = (network, device.await) {
-            network.relay(device, connection.adopted_pid).await;
+            network.relay(device, init_pid.load(Ordering::Relaxed), connection.adopted_pid).await;
         }
         std::future::pending::<()>().await;
     };
