@@ -15,6 +15,7 @@ use skein_descriptors::{self as descriptors, DescriptorUse};
 use skein_dns::{Dns, DnsClient, Transport};
 use skein_edge::Edge;
 use skein_http::ServerOptions;
+use skein_model::cluster_view::ClusterView;
 use skein_model::region::Regions;
 use skein_model::sixpn::{FlowAddresses, PrivateAddress};
 use skein_model::suspicion::Proximity;
@@ -81,6 +82,10 @@ impl Proximity for PacketProximity<'_> {
 }
 
 impl OutsideNetwork for OutsideConnector {
+    fn cluster_view(&self) -> Arc<ClusterView> {
+        self.reader.load()
+    }
+
     fn is_machine_without_network(&self, machine: PrivateAddress) -> bool {
         self.machine(machine).is_some()
     }

@@ -74,6 +74,12 @@ impl Delivery {
         });
     }
 
+    /// The Machines of this node that have an interface.
+    pub(crate) fn interfaces(&self) -> Vec<(PrivateAddress, Arc<Interface>)> {
+        let interfaces = self.interfaces.load();
+        interfaces.iter().filter_map(|(machine, interface)| Some((*machine, interface.upgrade()?))).collect()
+    }
+
     /// Whether a Machine has an interface at this node.
     pub(crate) fn is_attached(&self, machine: PrivateAddress) -> bool {
         self.interfaces.load().get(&machine).is_some_and(|interface| interface.strong_count() > 0)

@@ -15,6 +15,7 @@ use tokio::time::timeout;
 use tokio_util::task::TaskTracker;
 
 use crate::delivery::Delivery;
+use crate::faults::AppFaults;
 use crate::flow_table::{FlowDelivery, FlowEntry, FlowTable, Protocol};
 use crate::outcome::Outcome;
 use crate::outside::{OutboundFlow, OutsideNetwork, UdpEvent, UdpFlow};
@@ -39,6 +40,7 @@ pub(crate) struct Flows {
     table: FlowTable,
     delivery: Arc<Delivery>,
     outside: Arc<dyn OutsideNetwork>,
+    faults: Arc<AppFaults>,
     policies: Arc<Policies>,
     runtime: Handle,
     /// Tracks the TCP connections that exchange packets. It is closed when the node shuts down.
@@ -52,12 +54,14 @@ impl Flows {
     pub(crate) fn new(
         delivery: Arc<Delivery>,
         outside: Arc<dyn OutsideNetwork>,
+        faults: Arc<AppFaults>,
         policies: Arc<Policies>,
     ) -> Self {
         Self {
             table: FlowTable::default(),
             delivery,
             outside,
+            faults,
             policies,
             runtime: Handle::current(),
             connections: TaskTracker::new(),
@@ -150,8 +154,8 @@ impl Flows {
 
     /// The function by which a TCP stack sends its packets to a client.
     fn sender(&self, client: PrivateAddress) -> impl Fn(&[u8]) -> bool + Send + use<> {
-        let delivery = Arc::clone(&self.delivery);
-        move |bytes: &[u8]| delivery.deliver(client, bytes) != Outcome::Absent
+        let faults = Arc::clone(&self.faults);
+        move |bytes: &[u8]| faults.deliver(client, bytes) != Outcome::Absent
     }
 
     /// Runs the driver of a TCP stack, and keeps its flow in the table meanwhile.
@@ -261,7 +265,7 @@ impl Flows {
                 UdpEvent::Unreachable => reply::no_route(first_packet),
             };
             // The packet may exceed the MTU of the private network. The interfaces of Machines accept it.
-            if packet.is_some_and(|packet| self.delivery.deliver(caller, &packet) == Outcome::Absent) {
+            if packet.is_some_and(|packet| self.faults.deliver(caller, &packet) == Outcome::Absent) {
                 return Ok(());
             }
         }

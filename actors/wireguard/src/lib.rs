@@ -10,6 +10,7 @@
 //! |---|---|
 //! | `router` | decides about each packet |
 //! | `flows`, `link_probes` | connections that end at this node; whether the tunnels to other nodes work |
+//! | `faults` | the faults that `skein chaos` injects between apps |
 //! | `size_probes` | the largest packet that each tunnel carries |
 //! | `delivery` | delivers packets to Machines, peers and other nodes |
 //! | `peer_actor` | the actor of each node and laptop that may have a tunnel |
@@ -22,6 +23,7 @@ pub mod packets;
 
 mod delivery;
 mod endpoints;
+mod faults;
 mod flow_table;
 mod flows;
 mod link_probes;

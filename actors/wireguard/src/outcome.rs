@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use crate::packets::packet::Dropped;
 
 /// The outcomes as metrics call them, in the order of [`Outcome`].
-const NAMES: [&str; 15] = [
+const NAMES: [&str; 16] = [
     "delivered",
     "sent",
     "served",
@@ -21,6 +21,7 @@ const NAMES: [&str; 15] = [
     "too_big",
     "passed_on",
     "denied",
+    "fault",
 ];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -56,6 +57,8 @@ pub(crate) enum Outcome {
     PassedOn,
     /// A network policy denies it.
     Denied,
+    /// An injected fault has dropped it, or holds it back. In that case it is counted again when it goes on.
+    Fault,
 }
 
 impl From<Dropped> for Outcome {

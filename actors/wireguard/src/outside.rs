@@ -2,10 +2,12 @@
 
 use std::io;
 use std::net::{IpAddr, Ipv6Addr};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use skein_cluster::BoxFuture;
 use skein_model::NodeNumber;
+use skein_model::cluster_view::ClusterView;
 use skein_model::sixpn::{FlowAddresses, PrivateAddress};
 use skein_model::udp::ServiceDatagram;
 use skein_splice::Stream;
@@ -44,6 +46,9 @@ pub enum UdpEvent {
 
 /// The node's own servers, other hosts, and Machines without a network of their own.
 pub trait OutsideNetwork: Send + Sync {
+    /// The view by which faults between apps select Machines.
+    fn cluster_view(&self) -> Arc<ClusterView>;
+
     /// Whether `machine` is a Machine of this node without a network of its own. [`Self::connect`] then
     /// connects to its process.
     fn is_machine_without_network(&self, machine: PrivateAddress) -> bool;

@@ -8,4 +8,5 @@ pub mod probe;
 pub mod reassembly;
 pub mod relay;
 pub mod reply;
+pub(crate) mod summary;
 pub mod transport;

@@ -3,7 +3,7 @@
 
 mod packets;
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use std::{fmt, io};
@@ -12,16 +12,18 @@ use ractor::ActorRef;
 use skein_clock as clock;
 use skein_cluster::interface::Interface;
 use skein_cluster::metrics::Families;
+use skein_model::app_faults::AppFault;
 use skein_model::policy::{Direction, RuleRef, Transport};
 use skein_model::sixpn::{FlowAddresses, PrivateAddress};
 use skein_model::udp::ServiceDatagram;
-use skein_model::{NodeNumber, sixpn};
+use skein_model::{MachineId, NodeNumber, sixpn};
 use skein_splice::Stream;
 use skein_supervise::{AddError, SupervisorMessage};
 use tokio_util::sync::CancellationToken;
 
 use crate::delivery::Delivery;
 use crate::endpoints::TunnelRemote;
+use crate::faults::{self, AppFaults};
 use crate::flows::Flows;
 use crate::link_probes::LinkProbes;
 use crate::mesh::Mesh;
@@ -40,10 +42,7 @@ const DNS_PORT: u16 = 53;
 
 /// The location of an address in a private network.
 fn private_address(address: SocketAddr) -> Option<PrivateAddress> {
-    match address.ip() {
-        IpAddr::V6(ip) => PrivateAddress::of(ip),
-        IpAddr::V4(_) => None,
-    }
+    sixpn::private_address(address.ip())
 }
 
 /// The packet router of a node. Clones share their state.
@@ -55,6 +54,7 @@ struct Inner {
     peer_actors: Arc<PeerActors>,
     probes: LinkProbes,
     flows: Flows,
+    faults: Arc<AppFaults>,
     outside: Arc<dyn OutsideNetwork>,
     /// Fragments of datagrams that leave the private network.
     reassembler: Mutex<Reassembler>,
@@ -89,9 +89,16 @@ impl PacketRouter {
         let peer_actors = Arc::new(PeerActors::new(supervisor, Arc::clone(&mesh)));
         let delivery = Arc::new(Delivery::new(here, mesh));
         let policies = Arc::<Policies>::default();
+        let faults = Arc::new(AppFaults::new(Arc::clone(&delivery), Arc::clone(&outside)));
         Self(Arc::new(Inner {
             probes: LinkProbes::new(Arc::clone(&delivery), Arc::clone(&peer_actors), Arc::clone(&outside)),
-            flows: Flows::new(Arc::clone(&delivery), Arc::clone(&outside), Arc::clone(&policies)),
+            flows: Flows::new(
+                Arc::clone(&delivery),
+                Arc::clone(&outside),
+                Arc::clone(&faults),
+                Arc::clone(&policies),
+            ),
+            faults,
             delivery,
             peer_actors,
             outside,
@@ -170,6 +177,23 @@ impl PacketRouter {
         });
     }
 
+    /// Replaces the faults between apps. Returns when they have reset the connections that they break.
+    ///
+    /// # Errors
+    /// If the connections of a Machine can't be listed.
+    pub async fn set_faults(&self, faults: Vec<AppFault>) -> io::Result<()> {
+        self.0.faults.set(faults).await
+    }
+
+    pub fn has_faults(&self) -> bool {
+        self.0.faults.is_active()
+    }
+
+    /// Tells the faults between apps to which Machine the proxy leads a connection of another Machine.
+    pub fn on_proxied(&self, connection: FlowAddresses, target: MachineId) {
+        self.0.faults.on_proxied(connection, target);
+    }
+
     /// Ends the connections of a Machine of this node to other hosts.
     pub fn end_outside_connections(&self, machine: PrivateAddress) {
         let inner = &self.0;
@@ -234,7 +258,9 @@ impl PacketRouter {
                 },
             });
         };
+        let route = |machine, bytes: &[u8]| inner.outcomes.add(inner.route_client_packet(machine, bytes));
         tokio::select! {
+            () = inner.faults.release_held(route) => Ok(()),
             () = inner.probes.follow_handshakes() => Ok(()),
             ended = inner.delivery.mesh.run(receive, cancel) => {
                 inner.probes.announce_closing();
@@ -307,6 +333,7 @@ impl PacketRouter {
             "Datagrams that were refused: from unknown senders, not decryptable, or with IPv4 packets.",
             [(vec![], delivery.mesh.refused_count())],
         );
+        self.0.faults.add_metrics(&mut families);
         families
     }
 
@@ -319,7 +346,12 @@ impl PacketRouter {
 
     pub fn route(&self, from: &Interface, packet: &[u8]) {
         if let Some(machine) = PrivateAddress::of(from.address) {
-            self.0.outcomes.add(self.0.route_client_packet(machine, packet));
+            let is_taken = self.0.faults.takes(machine, faults::Direction::Sent, packet);
+            self.0.outcomes.add(if is_taken {
+                Outcome::Fault
+            } else {
+                self.0.route_client_packet(machine, packet)
+            });
         }
     }
 

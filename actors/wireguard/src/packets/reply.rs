@@ -70,6 +70,15 @@ pub fn reset(bytes: &[u8]) -> Option<Vec<u8>> {
     empty_segment(to, from, TcpControl::Rst, seq_number, ack_number, 0)
 }
 
+/// The TCP reset that takes the place of a segment, and ends the connection at its receiver.
+pub(crate) fn reset_instead(bytes: &[u8]) -> Option<Vec<u8>> {
+    let (from, to, IpProtocol::Tcp, payload) = parse_ip(bytes)? else { return None };
+    let packet = TcpPacket::new_checked(payload).ok()?;
+    let from = (from, packet.src_port()).into();
+    let to = (to, packet.dst_port()).into();
+    empty_segment(from, to, TcpControl::Rst, packet.seq_number(), Some(packet.ack_number()), 0)
+}
+
 /// A TCP segment without data. Unless the `random` sequence number is in its window, the receiver answers with an
 /// acknowledgement, and the connection stays as it is (RFC 9293 section 3.10.7.4).
 pub fn stray_segment(from: SocketAddr, to: SocketAddr, random: u32) -> Option<Vec<u8>> {

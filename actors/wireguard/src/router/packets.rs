@@ -98,6 +98,7 @@ impl Inner {
             }
             PacketAction::Here { from, to } if to.network != probe::NETWORK => {
                 mesh.mark_used(TunnelRemote::Node(node));
+                self.faults.observe(to, bytes);
                 self.deliver(from, to, bytes)
             }
             PacketAction::Drop(why) => why.into(),
