@@ -67,6 +67,11 @@ pub(crate) async fn route(
         let step = decide(state, &cluster_view, routing, trace, now, rng);
         match step {
             Step::Attempt(target) => {
+                if let Some(connection) = request.addresses.private_connection()
+                    && let Some(network) = &state.config.machine_network
+                {
+                    network.on_request_routed(connection, target.machine.record.id);
+                }
                 let mut in_flight =
                     state.estimates.record_sent(&target.machine, &cluster_view, clock::monotonic_ms_at(now));
                 let outcome = {

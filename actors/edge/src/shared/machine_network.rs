@@ -1,18 +1,24 @@
-//! The interface through which datagrams reach Machines that have a network of their own. The binary that contains
-//! this crate implements it.
+//! The interface to the Machines that have a network of their own. The binary that contains this crate implements it.
 
 use std::io;
 use std::net::Ipv6Addr;
 use std::time::Duration;
 
 use skein_cluster::BoxFuture;
-use skein_model::NodeNumber;
+use skein_model::sixpn::FlowAddresses;
 use skein_model::udp::ServiceDatagram;
+use skein_model::{MachineId, NodeNumber};
 
-/// Delivers datagrams to Machines that have a network of their own.
+/// Delivers datagrams to Machines that have a network of their own, and learns where the proxy leads their connections.
 pub trait MachineNetwork: std::fmt::Debug + Send + Sync {
     /// Waits until the Machines that outlived the previous process of the node can be reached again.
     fn until_ready(&self) -> BoxFuture<'_, ()>;
+
+    /// The proxy leads a connection from the private network to `target`, for as long as it is open.
+    fn on_connection_routed(&self, connection: FlowAddresses, target: MachineId);
+
+    /// The proxy sends the next request of a connection from the private network to `target`.
+    fn on_request_routed(&self, connection: FlowAddresses, target: MachineId);
 
     /// Delivers a datagram to the Machine of this node with the private address `machine`. Responses for the client are
     /// passed to [`crate::Edge::respond`], with the node number `edge`. They are accepted until the flow had no

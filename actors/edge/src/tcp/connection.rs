@@ -118,6 +118,11 @@ pub(crate) async fn serve(
         let step = decide(state, &cluster_view, &mut routing, &traced.trace, now, &mut rng);
         match step {
             Step::Attempt(target) => {
+                if let Some(connection) = addresses.private_connection()
+                    && let Some(network) = &state.config.machine_network
+                {
+                    network.on_connection_routed(connection, target.machine.record.id);
+                }
                 let mut in_flight =
                     state.estimates.record_sent(&target.machine, &cluster_view, clock::monotonic_ms_at(now));
                 let opened = open(state, &cluster_view, &target, addresses, routing.answer_deadline()).await;

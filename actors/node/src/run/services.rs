@@ -30,11 +30,11 @@ use super::cluster::Cluster;
 use super::prepare::Prepared;
 use crate::autostop::Autostop;
 use crate::config::NodeConfig;
-use crate::datagrams::MachineDatagrams;
 use crate::egress::Egress;
 use crate::events::Events;
 use crate::faults::InjectedFaults;
 use crate::machine_api::MachineApiSockets;
+use crate::machine_network::RoutedMachines;
 use crate::machine_telemetry::{MachineTelemetry, OwnMachines};
 use crate::outside_network::OutsideConnector;
 use crate::private::PrivateNetwork;
@@ -221,8 +221,9 @@ impl Services {
                 hold_clients: true,
                 sockets: prepared.sockets.clone(),
                 spool_dir: config.data_dir.clone(),
-                machine_network: Some(Arc::new(MachineDatagrams {
+                machine_network: Some(Arc::new(RoutedMachines {
                     router: private.router.clone(),
+                    allows_faults: config.allow_faults,
                     local: local_reader.clone(),
                 })),
                 ..config.edge.apply(EdgeConfig::new(number, name.clone(), *region))

@@ -1,4 +1,4 @@
-//! Passes the datagrams of UDP services from the edge to the private network.
+//! Connects the edge to the private network: for the datagrams of UDP services, and for faults between apps.
 
 use std::io;
 use std::net::Ipv6Addr;
@@ -8,10 +8,10 @@ use std::time::Duration;
 use skein_cluster::local::{LocalMachine, Upstream};
 use skein_cluster::{BoxFuture, LocalReader};
 use skein_edge::MachineNetwork;
-use skein_model::NodeNumber;
 use skein_model::machine::MachineState;
-use skein_model::sixpn::PrivateAddress;
+use skein_model::sixpn::{FlowAddresses, PrivateAddress};
 use skein_model::udp::ServiceDatagram;
+use skein_model::{MachineId, NodeNumber};
 use skein_wireguard::PacketRouter;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -19,12 +19,13 @@ const MAX_POLLS: usize = 200;
 
 /// The Machines of this node that have a network of their own.
 #[derive(Debug)]
-pub(super) struct MachineDatagrams {
+pub(super) struct RoutedMachines {
     pub(super) router: PacketRouter,
     pub(super) local: LocalReader,
+    pub(super) allows_faults: bool,
 }
 
-impl MachineNetwork for MachineDatagrams {
+impl MachineNetwork for RoutedMachines {
     fn until_ready(&self) -> BoxFuture<'_, ()> {
         let is_missing = |machine: &Arc<LocalMachine>| {
             let Upstream::Inside(own, _) = &machine.upstream else { return false };
@@ -40,6 +41,19 @@ impl MachineNetwork for MachineDatagrams {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
         })
+    }
+
+    fn on_connection_routed(&self, connection: FlowAddresses, target: MachineId) {
+        // A later fault applies to this connection too.
+        if self.allows_faults {
+            self.router.on_proxied(connection, target);
+        }
+    }
+
+    fn on_request_routed(&self, connection: FlowAddresses, target: MachineId) {
+        if self.router.has_faults() {
+            self.router.on_proxied(connection, target);
+        }
     }
 
     fn deliver(
