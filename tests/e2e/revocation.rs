@@ -213,6 +213,7 @@ fn no_fault_is_injected_into_a_node_that_does_not_allow_faults() {
     let environment = TestEnvironment::new();
     let node = first_node(&environment, "allow_faults = false");
     for (path, body) in [
+        ("/skein/v1/faults/apps", "[]"),
         ("/skein/v1/faults", r#"{"clock_ahead_ms": 86400000}"#),
         ("/skein/v1/links", r#"{"rules": [{"peer": "lhr-1", "cut": true}]}"#),
     ] {

@@ -16,6 +16,7 @@ use skein_api_types::{
     EndpointJson, EndpointRequest, FRAMED_HEADER, JoinTokenJson, LinksJson, ListedJoinTokenJson, LogLineJson,
     NodeJson, OrgJson, ReplaySources, SeenMachineJson, SnapshotJson, StatusJson, TokenJson,
 };
+use skein_model::app_faults::AppFault;
 use skein_model::event::FaultUpdate;
 use skein_model::node_faults::NodeFaults;
 use skein_model::policy::explain::ConnectionExplanation;
@@ -257,6 +258,11 @@ impl Client {
     /// Replaces the faults of the answering node's links.
     pub fn set_links(&self, links: &LinksJson) -> Call<()> {
         self.send(Method::PUT, "/skein/v1/links", &json(links)).done()
+    }
+
+    /// Replaces the faults between apps at the answering node.
+    pub fn set_app_faults(&self, faults: &[AppFault]) -> Call<()> {
+        self.send(Method::PUT, "/skein/v1/faults/apps", &json(&faults)).done()
     }
 
     /// Replaces the faults inside the answering node.

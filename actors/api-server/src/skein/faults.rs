@@ -6,6 +6,7 @@ use axum::extract::State;
 use axum::response::Response;
 use skein_api_types::actors::CrashActorJson;
 use skein_api_types::{LinkJson, LinksJson};
+use skein_model::app_faults::AppFault;
 use skein_model::event::FaultUpdate;
 use skein_model::node_faults::NodeFaults;
 use skein_node::actor_tree::CrashError;
@@ -72,6 +73,20 @@ pub(super) async fn set_faults(
     }
     state.node().faults.set(faults);
     Ok(ok(&state.node().faults.current()))
+}
+
+/// Replaces the faults between apps. Answers when they have reset the connections that they break.
+pub(super) async fn set_app_faults(
+    State(state): State<ApiState>,
+    JsonBody(faults): JsonBody<Vec<AppFault>>,
+) -> Result<Response, ApiError> {
+    check_allowed(&state)?;
+    if let Some(problem) = faults.iter().find_map(AppFault::problem) {
+        return Err(ApiError::bad_request(problem));
+    }
+    let applied = state.node().packet_router.set_faults(faults).await;
+    applied.map_err(|error| ApiError::unavailable(format!("list the connections of a Machine: {error}")))?;
+    Ok(crate::body::ok_true())
 }
 
 /// Tells this node about the faults of its testbed, so that it links their effects to them.
