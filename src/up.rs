@@ -246,7 +246,7 @@ impl Up {
     }
 
     async fn serve(&self, testbed: &Testbed, signals: &mut Signals) -> anyhow::Result<End> {
-        let faults = traced_faults::TracedFaults::new(testbed, &self.order.options.otlp)?;
+        let faults = traced_faults::TracedFaults::new(testbed, &testbed.other_collectors()?)?;
         let routes = faults.router().merge(snapshot::router(testbed.clone())).merge(chaos::run::api::router(
             testbed.clone(),
             self.environment.clone(),

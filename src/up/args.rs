@@ -165,7 +165,6 @@ impl ClusterArgs {
             ("latency", self.latency.is_some()),
             ("trace_sample", self.trace_sample.is_some()),
             ("access_log", self.access_log),
-            ("acme", self.acme_directory.is_some() || !self.acme_resolver.is_empty()),
             ("registry_mirrors", !self.registry_mirror.is_empty()),
             ("egress_addresses", !self.egress_addresses.is_empty()),
             ("local_http_port", self.http_port.is_some()),

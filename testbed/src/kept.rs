@@ -70,7 +70,7 @@ pub(crate) fn merge(mut old: toml::Table, mut new: toml::Table, given: &[&str]) 
         "join",
         "latency",
         "trace_sample",
-        "acme",
+        "access_log",
         "registry_mirrors",
         "egress_addresses",
         "local_http_port",
@@ -79,6 +79,16 @@ pub(crate) fn merge(mut old: toml::Table, mut new: toml::Table, given: &[&str]) 
     for key in LASTING.into_iter().filter(|key| !given.contains(key)) {
         new.remove(key);
         new.extend(old.remove_entry(key));
+    }
+    if let Some(toml::Value::Table(mut acme)) = old.remove("acme") {
+        if let Some(toml::Value::Table(given)) = new.remove("acme") {
+            // The account and the root belong to their directory.
+            if given.contains_key("directory") {
+                acme.retain(|key, _| key == "resolvers");
+            }
+            acme.extend(given);
+        }
+        new.insert("acme".into(), acme.into());
     }
     // The first collector is the launcher's own.
     if let (Some(toml::Value::Array(old)), Some(toml::Value::Array(new))) =
@@ -104,5 +114,14 @@ mod tests {
         let expected =
             table("latency = 'none'; trace_sample = 0.5; otlp = ['new', 'mine']; join = 'x'; drain_ms = 2");
         assert_eq!(merge(old, new, &["trace_sample"]), expected);
+    }
+
+    #[test]
+    fn access_log_and_acme_directory_survive_a_resume_that_names_a_resolver() {
+        let old =
+            "access_log = true\nacme = { directory = 'https://ca', resolvers = ['a'] }".parse().unwrap();
+        let merged = merge(old, "acme = { resolvers = ['b'] }".parse().unwrap(), &[]);
+        let expected = "access_log = true\nacme = { directory = 'https://ca', resolvers = ['b'] }";
+        assert_eq!(merged, expected.parse().unwrap());
     }
 }

@@ -145,6 +145,17 @@ impl Testbed {
         self.0.collector.store()
     }
 
+    /// Returns the collectors besides the testbed's own. A resumed testbed has those of its last run.
+    ///
+    /// # Errors
+    /// If the configuration of its first node can't be read.
+    pub fn other_collectors(&self) -> Result<Vec<String>, TestbedError> {
+        let Some(first) = self.nodes().into_iter().next() else { return Ok(Vec::new()) };
+        let settings = self.0.dir.settings_of(&first.spec.name)?;
+        let urls = settings.get("otlp").and_then(toml::Value::as_array).into_iter().flatten();
+        Ok(urls.skip(1).filter_map(|url| url.as_str().map(str::to_owned)).collect())
+    }
+
     pub(crate) fn progress(&self) -> &crate::starter::Progress {
         &self.0.starter.progress
     }
