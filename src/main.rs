@@ -206,7 +206,7 @@ enum Verb {
     /// Certificates of host names: add, check, setup, list, show, import, remove, ca, trust
     #[command(subcommand, alias = "cert")]
     Certs(certs::CertsCommand),
-    /// The nodes of a cluster: run, list, check, token, drain, undrain, remove, limits, actors, restart, recover, bird-config
+    /// The nodes of a cluster: run, list, check, token, drain, undrain, add, remove, limits, actors, restart, recover, bird-config
     #[command(subcommand)]
     Node(node::NodeCommand),
     /// Reads a fly.toml, or an app's variables: validate, show, env

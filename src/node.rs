@@ -16,6 +16,7 @@ pub(crate) use bird_config::{BirdConfigArgs, bird_config};
 use clap::{Args, Subcommand};
 pub(crate) use recover::{RecoverArgs, recover};
 use skein_api_client::Client;
+use skein_api_types::AddNodeJson;
 use skein_model::{NodeName, RegionCode};
 use skein_node::NodeConfig;
 use skein_telemetry::collector_url;
@@ -46,6 +47,12 @@ pub(crate) enum NodeCommand {
     Undrain {
         /// The node
         name: NodeName,
+    },
+    /// Starts another node in a cluster of `skein up`
+    Add {
+        /// Its region, such as fra
+        #[arg(short, long)]
+        region: String,
     },
     /// Removes a node from the cluster for good, with its Machines: its server is lost, or not needed any more
     Remove {
@@ -173,6 +180,7 @@ pub(crate) async fn run(command: NodeCommand, ctx: &Ctx) -> anyhow::Result<()> {
             out::note(&format!("{name} takes requests again"));
             Ok(())
         }
+        NodeCommand::Add { region } => add(&client, region, ctx).await,
         NodeCommand::Check => check::run(&client, ctx).await,
         NodeCommand::Remove { name, move_volumes, to, confirmed } => {
             remove::run(&client, &name, (move_volumes, to), confirmed, ctx).await
@@ -192,6 +200,21 @@ pub(crate) async fn run(command: NodeCommand, ctx: &Ctx) -> anyhow::Result<()> {
         }
         NodeCommand::Restart { name } => restart(&client, &name).await,
     }
+}
+
+async fn add(client: &Client, region: String, ctx: &Ctx) -> anyhow::Result<()> {
+    let added = client.with_extra_time(RESTART_TIMEOUT).add_node(&AddNodeJson { region }).optional().await?;
+    let node = added.context(
+        "only a cluster of this version's `skein up` starts nodes; `skein server add` adds a server",
+    )?;
+    if ctx.json {
+        return out::json(&node);
+    }
+    out::note(&format!(
+        "{} runs; `skein scale count 1 --region {}` gives an app a Machine there",
+        node.name, node.region
+    ));
+    Ok(())
 }
 
 /// Restarts a node through the testbed's launcher, which knows whether the process is alive. The view of the other

@@ -10,14 +10,15 @@ use axum::extract::{Path, Request, State};
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, Uri, header};
 use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
-use axum::routing::{get, post};
+use axum::routing::{delete, get, post};
 use axum::{Json, Router};
 use http_body_util::Empty;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use skein_api_client::ErrorChain;
-use skein_api_types::{EndpointJson, EndpointRequest, ErrorJson, UrlsJson};
+use skein_api_types::{AddNodeJson, EndpointJson, EndpointRequest, ErrorJson, UrlsJson};
 use skein_http::Exchange;
+use skein_model::region::Regions;
 use subtle::ConstantTimeEq as _;
 use tokio::io::copy_bidirectional;
 use tokio::net::TcpStream;
@@ -29,6 +30,7 @@ use crate::anycast::Anycast;
 use crate::error::TestbedError;
 use crate::node::{NodeView, ProcessState};
 use crate::send::{self, SendJson};
+use crate::spec::SpecError;
 use crate::target::{PreferredNodes, targets};
 use crate::testbed::Testbed;
 
@@ -72,6 +74,7 @@ fn router(testbed: Testbed, extra_routes: Router) -> Router {
         .route("/", get(describe))
         .route("/down", post(down))
         .route("/stop", post(stop))
+        .route("/nodes", post(add_node))
         .route("/nodes/{name}/{verb}", post(change_node))
         .route("/requests", post(send_request))
         .with_state(shared.clone())
@@ -81,6 +84,7 @@ fn router(testbed: Testbed, extra_routes: Router) -> Router {
     Router::new()
         .route("/skein/v1/endpoints", post(endpoints))
         .route("/skein/v1/urls", get(urls))
+        .route("/skein/v1/nodes/{name}", delete(remove_node).fallback(forward))
         .fallback(forward)
         .with_state(shared.clone())
         .merge(crate::trace_routes::router(shared.testbed))
@@ -128,6 +132,42 @@ async fn down(State(shared): State<ApiProxyParts>) -> Response {
 async fn stop(State(shared): State<ApiProxyParts>) -> Response {
     shared.testbed.request_shutdown();
     (StatusCode::ACCEPTED, Json(serde_json::json!({ "ok": true }))).into_response()
+}
+
+async fn add_node(
+    State(shared): State<ApiProxyParts>,
+    body: Result<Json<AddNodeJson>, JsonRejection>,
+) -> Result<Response, TestbedError> {
+    let region = match body {
+        Ok(Json(AddNodeJson { region })) => Regions::default().find(&region).map_err(SpecError::from)?.code,
+        Err(error) => return Ok(refusal(StatusCode::BAD_REQUEST, &error.body_text())),
+    };
+    // A task of its own: a node that has joined must stay although the client disconnects, which drops this handler.
+    let testbed = shared.testbed.clone();
+    let adding = shared.tasks.spawn(async move { testbed.add_node(region).await });
+    let node = adding.await.unwrap_or(Err(TestbedError::Ending))?;
+    Ok((StatusCode::CREATED, Json(node)).into_response())
+}
+
+/// Ends the process of a node once the cluster has agreed to remove it.
+async fn remove_node(
+    State(shared): State<ApiProxyParts>,
+    Path(name): Path<String>,
+    mut request: Request,
+) -> Result<Response, TestbedError> {
+    // The node itself may end before it has answered.
+    let other = shared.testbed.nodes().into_iter().find(|node| node.ready && node.spec.name.as_str() != name);
+    if let Some(other) = other {
+        request.extensions_mut().insert(PreferredNodes::Node(other.spec.name));
+    }
+    let removing = shared.tasks.clone().spawn(async move {
+        let response = forward(State(shared.clone()), request).await;
+        if response.status().is_success() {
+            shared.testbed.retire(&name).await?;
+        }
+        Ok(response)
+    });
+    removing.await.unwrap_or(Err(TestbedError::Ending))
 }
 
 async fn change_node(

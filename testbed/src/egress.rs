@@ -26,6 +26,11 @@ pub(crate) fn addresses(given: &[IpAddr], index: usize, nodes: usize) -> Vec<IpA
     (1..=PAIRS).flat_map(pair).collect()
 }
 
+/// Whether this is one of the IPv4 addresses that a node gets if the user has given none.
+pub(crate) fn is_stand_in(ip: Ipv4Addr) -> bool {
+    matches!(ip.octets(), [127, 128..=255, _, _])
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -131,7 +131,12 @@ impl ClusterDir {
         if self.is_kept() {
             return Ok(());
         }
-        let names: String = cluster.nodes.iter().map(|node| format!("{}\n", node.name)).collect();
+        self.mark_kept(cluster.nodes.iter().map(|node| &node.name))
+    }
+
+    /// Marks the testbed as kept, with the nodes that a resume starts.
+    pub(crate) fn mark_kept<'n>(&self, nodes: impl Iterator<Item = &'n NodeName>) -> io::Result<()> {
+        let names: String = nodes.map(|name| format!("{name}\n")).collect();
         replace(&self.kept_mark(), names.as_bytes())
     }
 

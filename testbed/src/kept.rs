@@ -16,7 +16,7 @@ use crate::spec::NodeSpec;
 /// What a stopped testbed consists of.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StoppedTestbed {
-    /// The first one has created the cluster.
+    /// In the order of their launch.
     pub nodes: Vec<NodeSpec>,
     pub isolation: Isolation,
 }

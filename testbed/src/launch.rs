@@ -280,8 +280,12 @@ async fn start_all(starter: &Starter, nodes: &[Arc<Node>]) -> Result<(), Testbed
     Ok(())
 }
 
+/// The node that has created the cluster has the token. Its directory stays if it is removed.
 async fn operator_token(dir: &ClusterDir, first: &Node) -> Result<String, TestbedError> {
-    let path = dir.node(&first.spec.name).join("operator.token");
+    const FILE: &str = "operator.token";
+    let mut directories = std::iter::once(first.dir.clone()).chain(dir.node_dirs());
+    let path =
+        directories.find(|directory| directory.join(FILE).exists()).unwrap_or(first.dir.clone()).join(FILE);
     let text = tokio::fs::read_to_string(&path).await;
     Ok(text.map_err(TestbedError::io(format!("read {}", path.display())))?.trim().to_owned())
 }

@@ -24,6 +24,19 @@ pub struct NodeSpec {
     pub region: RegionCode,
 }
 
+impl NodeSpec {
+    /// The first node of a region whose name is not taken.
+    pub fn next_in(region: RegionCode, is_taken: impl Fn(&NodeName) -> bool) -> Self {
+        let mut nodes = (1..=u32::MAX).map(|number| Self::numbered(region, number));
+        nodes.find(|node| !is_taken(&node.name)).expect("invariant: a testbed has had fewer nodes")
+    }
+
+    fn numbered(region: RegionCode, number: u32) -> Self {
+        let name = format!("{region}-{number}").parse();
+        Self { name: name.expect("invariant: a region code and a number are a node name"), region }
+    }
+}
+
 /// The reason why the arguments of `skein up` do not describe a valid set of nodes.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SpecError {
@@ -87,11 +100,7 @@ fn with_names(codes: Vec<RegionCode>) -> Result<Vec<NodeSpec>, SpecError> {
     let node = |region: RegionCode| {
         let number = counts.entry(region).or_default();
         *number += 1;
-        let name = format!("{region}-{number}");
-        NodeSpec {
-            name: name.parse().expect("invariant: a region code and a number are a node name"),
-            region,
-        }
+        NodeSpec::numbered(region, *number)
     };
     Ok(codes.into_iter().map(node).collect())
 }

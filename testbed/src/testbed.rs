@@ -1,5 +1,7 @@
 //! A running cluster on this host, as controlled by its launcher.
 
+mod membership;
+
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -43,7 +45,9 @@ struct Inner {
     isolation: Isolation,
     dir: ClusterDir,
     lock: Mutex<Option<Lock>>,
-    nodes: Vec<Arc<Node>>,
+    nodes: Mutex<Vec<Arc<Node>>>,
+    /// Held while a node is added or removed.
+    membership_lock: tokio::sync::Mutex<()>,
     starter: Arc<Starter>,
     token: String,
     client: Client,
@@ -76,7 +80,8 @@ impl Testbed {
             isolation,
             dir,
             lock: Mutex::new(Some(lock)),
-            nodes,
+            nodes: Mutex::new(nodes),
+            membership_lock: tokio::sync::Mutex::default(),
             starter,
             token,
             client,
@@ -87,7 +92,7 @@ impl Testbed {
             ending: watch::Sender::new(false),
             watchers: Mutex::new(JoinSet::new()),
         }));
-        for node in &testbed.0.nodes {
+        for node in &testbed.members() {
             testbed.watch(node);
         }
         Ok(testbed)
@@ -166,10 +171,10 @@ impl Testbed {
 
     /// Returns all nodes in the order of their launch.
     pub fn nodes(&self) -> Vec<NodeView> {
-        self.0.nodes.iter().map(|node| node.view()).collect()
+        self.members().iter().map(|node| node.view()).collect()
     }
 
-    /// Returns a counter that changes whenever a node starts, is ready, ends, is paused or is resumed.
+    /// Returns a counter that changes whenever a node starts, is ready, ends, is paused, resumed or removed.
     pub fn changes(&self) -> watch::Receiver<u64> {
         self.0.changes.subscribe()
     }
@@ -189,8 +194,8 @@ impl Testbed {
     }
 
     pub(crate) fn write_description(&self) -> Result<(), TestbedError> {
-        let cluster = self.describe();
         let lock = self.0.lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let cluster = self.describe();
         let held = lock.as_ref().ok_or(TestbedError::Ending)?;
         self.0.dir.write_description(&cluster, held).map_err(TestbedError::io("write cluster.json"))
     }
@@ -200,7 +205,7 @@ impl Testbed {
     /// # Errors
     /// If the API of a node returns an error.
     pub async fn begin_distances(&self) -> Result<(), TestbedError> {
-        for node in self.0.nodes.iter().filter(|node| node.view().api().is_some()) {
+        for node in self.members().iter().filter(|node| node.view().api().is_some()) {
             self.call(node, CALL_TIMEOUT, |client, _| client.begin_distances()).await?;
         }
         Ok(())
@@ -211,7 +216,7 @@ impl Testbed {
     /// # Errors
     /// If there is no such node or it does not run.
     pub async fn kill(&self, name: &str) -> Result<(), TestbedError> {
-        let node = self.node(name)?;
+        let node = &self.node(name)?;
         self.signal(node, Signal::SIGKILL)?;
         self.wait_for_state(node, TERMINATION_TIMEOUT, |process_state| {
             matches!(process_state, ProcessState::Exited(_))
@@ -224,7 +229,7 @@ impl Testbed {
     /// # Errors
     /// If there is no such node or it does not run.
     pub async fn pause(&self, name: &str) -> Result<(), TestbedError> {
-        let node = self.node(name)?;
+        let node = &self.node(name)?;
         self.signal(node, Signal::SIGSTOP)?;
         self.wait_for_state(node, CALL_TIMEOUT, |process_state| *process_state != ProcessState::Running).await
     }
@@ -234,7 +239,7 @@ impl Testbed {
     /// # Errors
     /// If there is no such node or it has ended.
     pub async fn resume(&self, name: &str) -> Result<(), TestbedError> {
-        let node = self.node(name)?;
+        let node = &self.node(name)?;
         self.signal(node, Signal::SIGCONT)?;
         self.wait_for_state(node, CALL_TIMEOUT, |process_state| *process_state != ProcessState::Paused).await
     }
@@ -244,7 +249,7 @@ impl Testbed {
     /// # Errors
     /// If there is no such node, it does not run, or its API returns an error.
     pub async fn drain(&self, name: &str) -> Result<(), TestbedError> {
-        self.call(self.node(name)?, DRAIN_TIMEOUT, Client::drain).await
+        self.call(&*self.node(name)?, DRAIN_TIMEOUT, Client::drain).await
     }
 
     /// Ends the drain of a node.
@@ -252,7 +257,7 @@ impl Testbed {
     /// # Errors
     /// If there is no such node, it does not run, or its API returns an error.
     pub async fn undrain(&self, name: &str) -> Result<(), TestbedError> {
-        self.call(self.node(name)?, DRAIN_TIMEOUT, Client::undrain).await
+        self.call(&*self.node(name)?, DRAIN_TIMEOUT, Client::undrain).await
     }
 
     /// Restarts a node with the same configuration. A running node is first drained and terminated, and the
@@ -261,7 +266,7 @@ impl Testbed {
     /// # Errors
     /// If there is no such node, it ends during its start, or the others do not see it in time.
     pub async fn restart(&self, name: &str) -> Result<RunningNodeJson, TestbedError> {
-        let node = self.node(name)?;
+        let node = &self.node(name)?;
         let _turn = node.restart_lock.lock().await;
         self.end_for_restart(node).await?;
         self.start_again(node).await
@@ -274,8 +279,8 @@ impl Testbed {
     /// As [`Self::restart`]; also if the node is the only one, since it would refuse to start, or if the cluster store
     /// takes no change.
     pub async fn restore_cluster_store(&self, name: &str) -> Result<(), TestbedError> {
-        let node = self.node(name)?;
-        if self.0.nodes.len() == 1 {
+        let node = &self.node(name)?;
+        if self.members().len() == 1 {
             return Err(TestbedError::OnlyClusterStore { node: node.spec.name.clone() });
         }
         let _turn = node.restart_lock.lock().await;
@@ -319,6 +324,12 @@ impl Testbed {
             return Err(TestbedError::Ending);
         }
         let bound = self.0.starter.start(node).await?;
+        self.put_in_service(node).await?;
+        Ok(bound)
+    }
+
+    /// Waits until all running nodes see a node that has just started.
+    async fn put_in_service(&self, node: &Node) -> Result<(), TestbedError> {
         self.watch(node);
         self.0.changes.send_modify(|count| *count += 1);
         blocking(|| self.write_description())?;
@@ -334,7 +345,7 @@ impl Testbed {
         self.wait_until_visible(deadline, Some(&node.spec.name)).await?;
         node.with(|state| state.ready = true);
         self.0.changes.send_modify(|count| *count += 1);
-        Ok(bound)
+        Ok(())
     }
 
     /// Starts a second process from a copy of a running node's data directory. Returns when the copy has ended, because
@@ -343,7 +354,7 @@ impl Testbed {
     /// # Errors
     /// If there is no such node, it does not run, or the copy was not refused.
     pub async fn start_copy(&self, name: &str) -> Result<(), TestbedError> {
-        let node = self.node(name)?;
+        let node = &self.node(name)?;
         let _turn = node.restart_lock.lock().await;
         node.view().api().ok_or_else(|| not_running(node))?;
         crate::copy::start_until_refused(&self.0.starter, node).await
@@ -386,7 +397,7 @@ impl Testbed {
     /// Waits until every node sees all nodes.
     pub(crate) async fn wait_until_ready(&self) -> Result<(), TestbedError> {
         self.wait_until_visible(Instant::now() + self.ready_timeout(), None).await?;
-        for node in &self.0.nodes {
+        for node in &self.members() {
             node.with(|state| state.ready = true);
         }
         Ok(())
@@ -400,7 +411,7 @@ impl Testbed {
         deadline: Instant,
         restarted: Option<&NodeName>,
     ) -> Result<(), TestbedError> {
-        for node in &self.0.nodes {
+        for node in &self.members() {
             loop {
                 let view = node.view();
                 if let ProcessState::Exited(how) = view.process_state
@@ -408,7 +419,7 @@ impl Testbed {
                 {
                     return Err(self.0.starter.startup_error(node, how));
                 }
-                if let Some(started) = self.0.nodes.iter().find(|node| Some(&node.spec.name) == restarted)
+                if let Some(started) = self.members().iter().find(|node| Some(&node.spec.name) == restarted)
                     && let ProcessState::Exited(how) = started.view().process_state
                 {
                     return Err(self.0.starter.startup_error(started, how));
@@ -467,12 +478,17 @@ impl Testbed {
     }
 
     fn ready_timeout(&self) -> Duration {
-        READY_TIMEOUT + Duration::from_secs(self.0.nodes.len() as u64)
+        READY_TIMEOUT + Duration::from_secs(self.members().len() as u64)
     }
 
-    fn node(&self, name: &str) -> Result<&Arc<Node>, TestbedError> {
-        self.0.nodes.iter().find(|node| node.spec.name.as_str() == name).ok_or_else(|| {
-            let known: Vec<&str> = self.0.nodes.iter().map(|node| node.spec.name.as_str()).collect();
+    fn members(&self) -> Vec<Arc<Node>> {
+        self.0.nodes.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    fn node(&self, name: &str) -> Result<Arc<Node>, TestbedError> {
+        let nodes = self.members();
+        nodes.iter().find(|node| node.spec.name.as_str() == name).cloned().ok_or_else(|| {
+            let known: Vec<&str> = nodes.iter().map(|node| node.spec.name.as_str()).collect();
             let node = name.chars().take(80).collect();
             TestbedError::UnknownNode { node, known: known.join(", ") }
         })
@@ -539,9 +555,9 @@ impl Testbed {
     pub async fn down(&self) -> Result<(), TestbedError> {
         self.request_shutdown();
         let mut terminations = JoinSet::new();
-        for index in 0..self.0.nodes.len() {
+        for node in self.members() {
             let testbed = self.clone();
-            terminations.spawn(async move { testbed.terminate(&testbed.0.nodes[index]).await });
+            terminations.spawn(async move { testbed.terminate(&node).await });
         }
         for result in terminations.join_all().await {
             result?;

@@ -12,9 +12,10 @@ use skein_api_types::egress::{AllocateEgress, CheckEgress, EgressCheckJson, Egre
 use skein_api_types::private::{CreatePeer, GatewayJson, NetworkJson, PeerJson};
 use skein_api_types::trace::{TraceFilter, TraceJson, TraceSummary};
 use skein_api_types::{
-    AuthorityJson, ClusterJson, CreateJoinToken, CreateOrg, CreateToken, CrossNetworkReplays, DigJson,
-    EndpointJson, EndpointRequest, FRAMED_HEADER, JoinTokenJson, LinksJson, ListedJoinTokenJson, LogLineJson,
-    NodeJson, OrgJson, ReplaySources, SeenMachineJson, SnapshotJson, StatusJson, TokenJson,
+    AddNodeJson, AuthorityJson, ClusterJson, CreateJoinToken, CreateOrg, CreateToken, CrossNetworkReplays,
+    DigJson, EndpointJson, EndpointRequest, FRAMED_HEADER, JoinTokenJson, LinksJson, ListedJoinTokenJson,
+    LogLineJson, NodeJson, OrgJson, ReplaySources, RunningNodeJson, SeenMachineJson, SnapshotJson,
+    StatusJson, TokenJson,
 };
 use skein_model::app_faults::AppFault;
 use skein_model::event::FaultUpdate;
@@ -297,6 +298,11 @@ impl Client {
     /// Asks a testbed to end, and does not wait for that.
     pub fn end_testbed(&self) -> Call<()> {
         self.send(Method::POST, "/skein/v1/testbed/down", EMPTY).done()
+    }
+
+    /// Starts a new node in a testbed. That can take minutes.
+    pub fn add_node(&self, request: &AddNodeJson) -> Call<RunningNodeJson> {
+        self.post("/skein/v1/testbed/nodes", request)
     }
 
     /// Drains a node of a testbed and starts it again. That can take minutes.

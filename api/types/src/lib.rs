@@ -226,6 +226,13 @@ pub struct SeenMachineJson {
     pub configured: bool,
 }
 
+/// The body of `POST /skein/v1/testbed/nodes`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct AddNodeJson {
+    pub region: String,
+}
+
 /// A line of an app's log: output of a Machine, or an event.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogLineJson {
