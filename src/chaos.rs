@@ -54,9 +54,12 @@ enum ChaosCommand {
         \x20 loss PLACE PLACE 10%              packets are lost; with --burst 8, about eight in a row\n\
         \x20 duplicate PLACE PLACE 10%         packets arrive twice\n\
         \x20 reorder PLACE PLACE 10%           packets overtake others\n\
-        \x20 rate PLACE PLACE 1mbit            the link carries at most so much\n\n\
-        NODE is the name of a node, or `leader` for the one that leads the cluster store.\n\
-        PLACE is a node, a region or `everyone`.")]
+        \x20 rate PLACE PLACE 1mbit            the link carries at most so much\n\
+        \x20 reset PLACE PLACE                 breaks the TCP connections between Machines; with --for, new ones too\n\
+        \x20 refuse PLACE PLACE                refuses new TCP connections between Machines\n\n\
+        NODE is a node, a region, `random`, or `leader` for the node that leads the cluster store.\n\
+        PLACE is a NODE, `everyone`, an app, a Machine, or `outside` for all hosts outside the cluster.\n\
+        db@lhr, db@lhr-1 and db@random narrow an app. Commas make a list: partition iad,lhr nrt")]
     Inject(InjectArgs),
     /// Lists scenarios and active faults
     #[command(visible_alias = "ls")]
@@ -92,6 +95,9 @@ struct InjectArgs {
     /// With loss: the mean number of packets that are lost in a row
     #[arg(long, value_name = "PACKETS")]
     burst: Option<u64>,
+    /// Decides what `random` stands for [default: another choice each time]
+    #[arg(long, value_name = "N")]
+    seed: Option<u64>,
     /// Heals by itself after this time, for example 10s
     #[arg(long = "for", value_name = "TIME", value_parser = heal_after)]
     heal_after: Option<std::time::Duration>,
@@ -116,10 +122,10 @@ impl InjectArgs {
             words.push_str(" --one-way");
         }
         let fault: Fault = words.parse().map_err(|error| anyhow!("{error}"))?;
-        if fault.is_momentary() && self.heal_after.is_some() {
+        if fault.clone().lasting().is_momentary() && self.heal_after.is_some() {
             return Err(anyhow!("`{fault}` is over when it is done: leave --for out"));
         }
-        Ok(InjectJson { fault, for_ms: self.heal_after.map(|time| time.as_millis() as u64) })
+        Ok(InjectJson { fault, for_ms: self.heal_after.map(|time| time.as_millis() as u64), seed: self.seed })
     }
 }
 
@@ -133,6 +139,9 @@ pub(crate) async fn run(
         ChaosCommand::Inject(args) => {
             let inject = args.into_request()?;
             let active = ctx.client()?.inject(&inject).await?;
+            if let Some(warning) = &active.warning {
+                out::note(&format!("warning: this may have no effect: {warning}"));
+            }
             if ctx.json {
                 out::json(&active)?;
             } else if active.active {

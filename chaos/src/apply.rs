@@ -6,6 +6,7 @@ use std::time::Duration;
 use skein_api_client::{Call, CallError, Client};
 use skein_api_types::LinksJson;
 use skein_model::NodeName;
+use skein_model::app_faults::{AppEffect, AppFault};
 use skein_model::node_faults::NodeFaults;
 use skein_testbed::{NodeSpec, Testbed};
 
@@ -28,12 +29,18 @@ struct Applied {
     incarnation: u64,
     links: Option<LinksJson>,
     faults: Option<NodeFaults>,
+    app_faults: Option<Vec<AppFault>>,
 }
 
 impl Applied {
     /// A process that has just started has no faults.
     fn none(incarnation: u64) -> Self {
-        Self { incarnation, links: Some(LinksJson::default()), faults: Some(NodeFaults::default()) }
+        Self {
+            incarnation,
+            links: Some(LinksJson::default()),
+            faults: Some(NodeFaults::default()),
+            app_faults: Some(Vec::new()),
+        }
     }
 }
 
@@ -47,10 +54,12 @@ impl AppliedFaults {
         &mut self,
         testbed: &Testbed,
         active: &[(Fault, Vec<AffectedMachine>)],
+        app_faults: &[AppFault],
     ) -> Result<(), ChaosError> {
         let nodes = testbed.nodes();
         let specs: Vec<NodeSpec> = nodes.iter().map(|node| node.spec.clone()).collect();
         let link_rules = rules(active.iter().map(|(fault, _)| fault), &specs)?;
+        self.0.retain(|name, _| specs.iter().any(|node| node.name == *name));
         let mut failed = None;
         for (node, rules) in nodes.iter().zip(link_rules) {
             // A node that does not run gets its faults after its start.
@@ -64,6 +73,7 @@ impl AppliedFaults {
             let faults = node_faults(active.iter().map(|(fault, targets)| (fault, &targets[..])), name);
             let client = testbed.client(api, CALL_TIMEOUT);
             let mut result = send(&client, Client::set_links, LinksJson { rules }, &mut applied.links).await;
+            result = result.and(send_app_faults(&client, app_faults, &mut applied.app_faults).await);
             // A restarted node is ready once all others have seen it. A fault such as a full disk would
             // prevent that, so the node gets its faults afterwards.
             if node.ready {
@@ -75,6 +85,21 @@ impl AppliedFaults {
             }
         }
         failed.map_or(Ok(()), Err)
+    }
+}
+
+async fn send_app_faults(
+    client: &Client,
+    faults: &[AppFault],
+    applied: &mut Option<Vec<AppFault>>,
+) -> Result<(), CallError> {
+    let only_measures = faults.iter().all(|fault| fault.effect == AppEffect::Measure);
+    match send(client, |client, faults: &Vec<_>| client.set_app_faults(faults), faults.to_vec(), applied)
+        .await
+    {
+        // A node of an earlier version measures nothing, and stops its Machines all the same.
+        Err(CallError::Refused { status: 404 | 405, .. }) if only_measures => Ok(()),
+        result => result,
     }
 }
 

@@ -6,8 +6,10 @@ use skein_model::{MachineId, NodeName};
 use skein_testbed::NodeSpec;
 
 use crate::fault::{Fault, LinkFault, MachineFault, NodeFault};
+use crate::inventory::ALL;
 use crate::node_metrics::{DurationTotal, NodeMetrics};
 use crate::observation::Observation;
+use crate::place;
 use crate::rules::rules;
 
 /// Returns what shows that the fault has an effect, or `None` if nothing does. `before` is from before the injection,
@@ -18,14 +20,22 @@ pub(crate) fn confirm(
     [before, previous]: [&Observation; 2],
     now: &Observation,
 ) -> Option<String> {
+    let parts = fault.for_each_node();
+    if parts.len() > 1 {
+        let seen: Option<Vec<String>> =
+            parts.iter().map(|part| confirm(part, nodes, [before, previous], now)).collect();
+        return seen.map(|seen| seen.join("; "));
+    }
     match fault {
+        // These show only in the private network.
+        Fault::AppLink { .. } | Fault::Connections { .. } => None,
         Fault::Kill { node } | Fault::Pause { node } => confirm_silence(node, before, now),
         Fault::Clone { node } => confirm_refused_copy(node, before, now),
         Fault::CrashActor { node, actor } => confirm_restarted_actor(node, actor, before, now),
         Fault::Drain { node } => confirm_drain(node, now),
-        Fault::Restart { node } | Fault::Restore { node } => {
-            confirm_drain(node, now).or_else(|| confirm_silence(node, before, now))
-        }
+        Fault::Restart { node } | Fault::Restore { node } => confirm_drain(node, now)
+            .or_else(|| confirm_silence(node, before, now))
+            .or_else(|| confirm_new_process(node, before, now)),
         Fault::Machine { machine, place, effect } => {
             confirm_machine_fault(machine, place.as_deref(), *effect, [before, previous], now)
         }
@@ -52,11 +62,13 @@ fn confirm_machine_fault(
 ) -> Option<String> {
     let old = before.machines();
     let is_selected = |seen: &SeenMachineJson| {
-        let is_named =
-            seen.id.to_string() == machine || seen.app.as_ref().is_some_and(|app| app.as_str() == machine);
+        let id = seen.id.to_string();
+        let is_named = place::words(machine)
+            .any(|name| name == id || seen.app.as_ref().is_some_and(|app| app.as_str() == name));
         let names = now.nodes.values().flatten().flat_map(|report| &report.peers);
         let node = names.into_iter().find(|peer| peer.number == seen.node).map(|peer| peer.name.as_str());
-        is_named && place.is_none_or(|place| seen.region.as_str() == place || node == Some(place))
+        let is_there = |word: &str| [ALL, seen.region.as_str(), &id].contains(&word) || node == Some(word);
+        is_named && place::words(place.unwrap_or(ALL)).any(is_there)
     };
     now.machines().into_iter().filter(|(_, seen)| is_selected(seen)).find_map(|(id, seen)| {
         if let MachineFault::Slow { share } = effect {
@@ -196,9 +208,10 @@ fn confirm_silence(node: &str, before: &Observation, now: &Observation) -> Optio
     if !viewers.is_empty() {
         return Some(format!("{} got no answer from {node}", viewers.join(", ")));
     }
-    let others = now.nodes.keys().filter(|other| other.as_str() != node).count();
+    let others =
+        now.nodes.iter().filter(|(other, report)| other.as_str() != node && report.is_some()).count();
     let ended = before.report(node).is_some() && now.report(node).is_none();
-    (ended && known.len() == others).then(|| format!("the API of {node} did not answer"))
+    (ended && known.len() >= others).then(|| format!("the API of {node} did not answer"))
 }
 
 /// The node has refused a connection: a copy asks the original whether it still runs.
@@ -218,6 +231,10 @@ fn confirm_restarted_actor(
     let new = &now.report(node)?.metrics.actor_restarts;
     let kind = actor.split(' ').next().filter(|kind| new.contains_key(*kind)).unwrap_or("task");
     (new.get(kind)? > old.get(kind).unwrap_or(&0)).then(|| format!("{node} restarted a {kind} actor"))
+}
+
+fn confirm_new_process(node: &str, before: &Observation, now: &Observation) -> Option<String> {
+    (now.report(node)?.pid != before.report(node)?.pid).then(|| format!("{node} has a new process"))
 }
 
 fn confirm_drain(node: &str, now: &Observation) -> Option<String> {

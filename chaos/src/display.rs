@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use crate::fault::{Fault, LinkFault, MachineFault, NodeFault};
+use crate::fault::{ConnectionFault, Fault, LinkFault, MachineFault, NodeFault};
 use crate::units::{Micros, Millis, Offset, Percent, Rate};
 
 impl fmt::Display for Fault {
@@ -15,7 +15,11 @@ impl fmt::Display for Fault {
             Self::Clone { node } => write!(f, "clone {node}"),
             Self::CrashActor { node, actor } => write!(f, "crash-actor {node} {actor}"),
             Self::Drain { node } => write!(f, "drain {node}"),
-            Self::Link { from, to, one_way, effect } => {
+            Self::Connections { from, to, one_way, effect } => {
+                let kind = if *effect == ConnectionFault::Refuse { "refuse" } else { "reset" };
+                write!(f, "{kind} {from} {to}{}", if *one_way { " --one-way" } else { "" })
+            }
+            Self::Link { from, to, one_way, effect } | Self::AppLink { from, to, one_way, effect } => {
                 match *effect {
                     LinkFault::Partition => write!(f, "partition {from} {to}")?,
                     LinkFault::Latency { delay_us: 0, jitter_us } if jitter_us > 0 => {

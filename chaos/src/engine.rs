@@ -4,9 +4,11 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use skein_api_client::ErrorChain;
 use skein_events::{Event, SpanRef, now_us};
-use skein_model::AppName;
+use skein_model::NodeName;
+use skein_model::random::Seed;
 use skein_testbed::{NodeSpec, NodeView, ProcessState, Testbed, TestbedError};
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
@@ -14,12 +16,13 @@ use tokio::time::Instant;
 
 use crate::apply::AppliedFaults;
 use crate::error::ChaosError;
-use crate::fault::{ActiveJson, Fault, InjectJson, LEADER, MachineFault, NodeFault};
+use crate::fault::{ActiveJson, Fault, InjectJson, MachineFault, NodeFault};
 use crate::history::{Export, FaultEventJson, History};
-use crate::lookup;
+use crate::inventory::KnownMachine;
 use crate::node_faults::AffectedMachine;
-use crate::rules::rules;
+use crate::resolve::{Resolved, resolve};
 use crate::sent_faults::SentFaults;
+use crate::{lookup, place};
 
 /// The pause before faults that could not be set are sent again.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -51,7 +54,7 @@ struct Table {
 impl Table {
     /// Removes the faults that have ended without healing, such as `kill` after a restart of its node.
     fn remove_ended(&mut self, nodes: &[NodeView]) {
-        for (id, _) in self.active.extract_if(.., |_, active| !is_active(active, nodes)) {
+        for (id, _) in self.active.extract_if(.., |_, active| active.remaining(nodes).is_empty()) {
             self.history.on_ended(id, now_us());
         }
     }
@@ -59,12 +62,9 @@ impl Table {
 
 #[derive(Debug, Clone)]
 struct Active {
-    fault: Fault,
-    /// The Machines that the fault affects. Empty for a fault that does not affect Machines.
-    targets: Vec<AffectedMachine>,
-    /// The incarnation of the affected node, or 0 if the fault affects no single node. A later start of the
-    /// node ends the faults `kill`, `pause` and `drain`.
-    incarnation: u64,
+    resolved: Resolved,
+    /// The incarnation of each node at the injection. A later start of a node ends its faults `kill`, `pause` and `drain`.
+    incarnations: BTreeMap<NodeName, u64>,
     heals_at: Option<Instant>,
     /// Whether the fault is being removed from the nodes. It stays listed until all running nodes have accepted
     /// this.
@@ -163,38 +163,30 @@ impl Faults {
     /// [`ChaosError`]. Some Machines may have crashed already. The fault is listed only if a node may still
     /// imitate it.
     pub async fn inject(&self, inject: InjectJson) -> Result<ActiveJson, ChaosError> {
-        let InjectJson { mut fault, for_ms } = inject;
+        let InjectJson { fault, for_ms, seed } = inject;
+        let fault = if for_ms.is_some() { fault.lasting() } else { fault };
         if let Some(problem) = fault.problem() {
             return Err(ChaosError::Invalid(problem));
         }
         let testbed = &self.0.testbed;
-        if fault.node() == Some(LEADER) {
-            fault.set_node(lookup::leader(testbed).await?);
-        }
-        let mut machines = Vec::new();
-        if let Fault::Machine { machine, place, effect } = &fault {
-            machines = lookup::machines(testbed, machine, place.as_deref(), *effect).await?;
-        }
-        if let Some(node) = fault.node() {
-            check_node(&testbed.nodes(), node)?;
-        }
-        rules([&fault], &specs(&testbed.nodes()))?;
+        let mut resolved =
+            resolve(testbed, fault, Seed::new(seed.unwrap_or_else(|| fastrand::u64(..)))).await?;
         let id = self.next_id();
-        let ids = machines.iter().map(|(target, _)| target.machine).collect();
-        let span = self.with(|table| table.history.begin(id, fault.clone(), ids, now_us()));
+        resolved.app_faults.iter_mut().for_each(|app_fault| app_fault.id = id);
+        let ids = resolved.machines.iter().map(|machine| machine.identity.id).collect();
+        let span = self.with(|table| table.history.begin(id, resolved.fault.clone(), ids, now_us()));
         // The nodes must know the fault before they see its first effect.
         self.tell_nodes().await;
         let injected = async {
-            self.cause(&mut fault, &machines).await?;
-            let incarnation =
-                fault.node().and_then(|node| find(&testbed.nodes(), node).map(|n| n.incarnation));
+            self.cause_at_each_node(&mut resolved).await?;
             let active = Active {
-                heals_at: for_ms
-                    .filter(|_| !fault.is_momentary())
-                    .map(|ms| Instant::now() + Duration::from_millis(ms)),
-                fault: fault.clone(),
-                targets: machines.iter().map(|(target, _)| target.clone()).collect(),
-                incarnation: incarnation.unwrap_or_default(),
+                heals_at: for_ms.map(|ms| Instant::now() + Duration::from_millis(ms)),
+                resolved: resolved.clone(),
+                incarnations: testbed
+                    .nodes()
+                    .into_iter()
+                    .map(|node| (node.spec.name, node.incarnation))
+                    .collect(),
                 is_ending: false,
                 span,
             };
@@ -202,17 +194,33 @@ impl Faults {
         };
         let injected = injected.await;
         let error = injected.as_ref().err().map(|error| ErrorChain(error).to_string());
-        self.with(|table| table.history.on_injected(id, &fault, error, now_us()));
+        self.with(|table| table.history.on_injected(id, &resolved.fault, error, now_us()));
         self.tell_nodes().await;
         injected
     }
 
+    /// Causes a fault at one node after the other. If that fails at one, the earlier ones are healed.
+    async fn cause_at_each_node(&self, resolved: &mut Resolved) -> Result<(), ChaosError> {
+        let mut parts = resolved.fault.for_each_node();
+        if parts.len() == 1 {
+            return self.cause(&mut resolved.fault, &resolved.machines).await;
+        }
+        for index in 0..parts.len() {
+            if let Err(error) = self.cause(&mut parts[index], &resolved.machines).await {
+                self.undo(&parts[..index]).await?;
+                return Err(error);
+            }
+        }
+        Ok(())
+    }
+
+    /// Undoes [`Self::cause`] at all nodes at once, since a node that starts may need the others for a quorum.
+    async fn undo(&self, parts: &[Fault]) -> Result<(), TestbedError> {
+        join_all(parts.iter().map(|part| undo_at_node(&self.0.testbed, part))).await.into_iter().collect()
+    }
+
     /// Does the part of a fault that no node imitates.
-    async fn cause(
-        &self,
-        fault: &mut Fault,
-        machines: &[(AffectedMachine, AppName)],
-    ) -> Result<(), ChaosError> {
+    async fn cause(&self, fault: &mut Fault, machines: &[KnownMachine]) -> Result<(), ChaosError> {
         let testbed = &self.0.testbed;
         match fault {
             Fault::Kill { node } => testbed.kill(node).await?,
@@ -223,25 +231,35 @@ impl Faults {
             Fault::Clone { node } => testbed.start_copy(node).await?,
             Fault::CrashActor { node, actor } => *actor = lookup::crash_actor(testbed, node, actor).await?,
             Fault::Machine { effect: MachineFault::Crash, .. } => {
-                for (target, app) in machines {
-                    lookup::crash(testbed, target, app).await?;
+                for target in machines {
+                    lookup::crash(testbed, target).await?;
                 }
             }
             Fault::Expire { host } => lookup::check_host(testbed, host).await?,
-            Fault::Link { .. } | Fault::Machine { .. } | Fault::Inside { .. } => {}
+            Fault::Link { .. }
+            | Fault::AppLink { .. }
+            | Fault::Connections { .. }
+            | Fault::Machine { .. }
+            | Fault::Inside { .. } => {}
         }
         Ok(())
     }
 
     /// Lists a fault that lasts, and sends it to the nodes that imitate it.
     async fn activate(&self, id: u64, active: Active) -> Result<ActiveJson, ChaosError> {
-        if active.fault.is_momentary() {
+        if active.resolved.fault.is_momentary() {
+            if !active.resolved.app_faults.is_empty() {
+                // The nodes reset connections when they get the fault.
+                self.with(|table| table.active.insert(id, active.clone()));
+                let applied = self.apply().await;
+                applied.and(self.remove(id).await)?;
+            }
             return Ok(describe(id, &active, false));
         }
         self.with(|table| table.active.insert(id, active.clone()));
         // Any other fault has already changed its node. It has to be listed, although another node may refuse earlier
         // changes of its own faults.
-        let applied = if active.fault.is_imitated() { self.apply().await } else { Ok(()) };
+        let applied = if active.resolved.fault.is_imitated() { self.apply().await } else { Ok(()) };
         // This is also needed after an error, because the fault may stay listed.
         if let Some(at) = active.heals_at {
             self.heal_at(id, at);
@@ -315,38 +333,27 @@ impl Faults {
             table.active.get(&number).cloned()
         });
         let active = active.ok_or_else(unknown)?;
-        let testbed = &self.0.testbed;
-        match &active.fault {
-            Fault::Kill { node } => drop(testbed.restart(node).await?),
-            Fault::Pause { node } => testbed.resume(node).await?,
-            Fault::Drain { node } => testbed.undrain(node).await?,
-            Fault::Restart { .. }
-            | Fault::Restore { .. }
-            | Fault::Clone { .. }
-            | Fault::CrashActor { .. }
-            | Fault::Link { .. }
-            | Fault::Machine { .. }
-            | Fault::Inside { .. }
-            | Fault::Expire { .. } => {}
-        }
+        self.undo(&active.remaining(&nodes)).await?;
         self.remove(number).await?;
         self.with(|table| table.history.on_ended(number, now_us()));
         self.tell_nodes().await;
-        if let Fault::Inside { node, effect: NodeFault::Stall } = &active.fault {
-            self.start_if_ended_by_watchdog(node).await?;
+        if let Fault::Inside { node, effect: NodeFault::Stall } = &active.resolved.fault {
+            let starts = place::words(node).map(|name| self.start_if_ended_by_watchdog(name));
+            join_all(starts).await.into_iter().collect::<Result<(), _>>()?;
         }
         Ok(describe(number, &active, false))
     }
 
     fn has_ended(&self, name: &str) -> bool {
-        find(&self.0.testbed.nodes(), name)
-            .is_some_and(|node| matches!(node.process_state, ProcessState::Exited(_)))
+        find(&self.0.testbed.nodes(), name).is_some_and(NodeView::has_exited)
     }
 
     /// Starts a node whose process has ended without the fault `kill`.
     async fn start_if_ended_by_watchdog(&self, name: &str) -> Result<(), TestbedError> {
         let kill = Fault::Kill { node: name.to_owned() };
-        if self.has_ended(name) && self.list().iter().all(|active| active.fault != kill) {
+        if self.has_ended(name)
+            && self.list().iter().all(|active| !active.fault.for_each_node().contains(&kill))
+        {
             self.0.testbed.restart(name).await?;
         }
         Ok(())
@@ -357,11 +364,19 @@ impl Faults {
     /// # Errors
     /// The first failure. The remaining faults are healed nevertheless.
     pub async fn heal_all(&self) -> Result<Vec<ActiveJson>, ChaosError> {
-        let mut faults = self.list();
-        faults.sort_by_key(|fault| match fault.fault {
+        let rank = |fault: &ActiveJson| match fault.fault {
             // Its healing may start the node, like that of `kill`.
-            Fault::Inside { effect: NodeFault::Stall, ref node } if self.has_ended(node) => 3,
-            Fault::Link { .. } | Fault::Machine { .. } | Fault::Inside { .. } | Fault::Expire { .. } => 0,
+            Fault::Inside { effect: NodeFault::Stall, ref node }
+                if place::words(node).any(|name| self.has_ended(name)) =>
+            {
+                3
+            }
+            Fault::Link { .. }
+            | Fault::AppLink { .. }
+            | Fault::Connections { .. }
+            | Fault::Machine { .. }
+            | Fault::Inside { .. }
+            | Fault::Expire { .. } => 0,
             Fault::Pause { .. } => 1,
             Fault::Drain { .. }
             | Fault::Restart { .. }
@@ -369,11 +384,20 @@ impl Faults {
             | Fault::Clone { .. }
             | Fault::CrashActor { .. } => 2,
             Fault::Kill { .. } => 3,
-        });
+        };
+        let mut by_rank: BTreeMap<u8, Vec<String>> = BTreeMap::new();
+        for fault in self.list() {
+            by_rank.entry(rank(&fault)).or_default().push(fault.id);
+        }
+        // Dead nodes start together, since each may need the others for a quorum.
+        let mut results = Vec::new();
+        for ids in by_rank.values() {
+            results.extend(join_all(ids.iter().map(|id| self.heal(id))).await);
+        }
         let mut healed = Vec::new();
         let mut failed = None;
-        for fault in faults {
-            match self.heal(&fault.id).await {
+        for result in results {
+            match result {
                 Ok(fault) => healed.push(fault),
                 Err(ChaosError::Unknown(_)) => {}
                 Err(error) => failed = failed.or(Some(error)),
@@ -397,15 +421,21 @@ impl Faults {
     /// Sends each running node its faults, if they differ from those that it has.
     async fn apply(&self) -> Result<(), ChaosError> {
         let mut applied = self.0.applied.lock().await;
-        let active = self.with(|table| {
-            table
-                .active
-                .values()
-                .filter(|active| !active.is_ending)
-                .map(|active| (active.fault.clone(), active.targets.clone()))
-                .collect::<Vec<_>>()
+        let nodes = self.0.testbed.nodes();
+        let mut faults = Vec::new();
+        let mut app_faults = Vec::new();
+        self.with(|table| {
+            table.remove_ended(&nodes);
+            for Active { resolved, .. } in table.active.values().filter(|active| !active.is_ending) {
+                let affected = |known: &KnownMachine| AffectedMachine {
+                    machine: known.identity.id,
+                    node: known.node.clone(),
+                };
+                faults.push((resolved.fault.clone(), resolved.machines.iter().map(affected).collect()));
+                app_faults.extend_from_slice(&resolved.app_faults);
+            }
         });
-        applied.update(&self.0.testbed, &active).await
+        applied.update(&self.0.testbed, &faults, &app_faults).await
     }
 }
 
@@ -436,42 +466,66 @@ fn find<'a>(nodes: &'a [NodeView], name: &str) -> Option<&'a NodeView> {
     nodes.iter().find(|node| node.spec.name.as_str() == name)
 }
 
-fn check_node(nodes: &[NodeView], name: &str) -> Result<(), TestbedError> {
-    if find(nodes, name).is_some() {
-        return Ok(());
+async fn undo_at_node(testbed: &Testbed, fault: &Fault) -> Result<(), TestbedError> {
+    match fault {
+        Fault::Kill { node } => testbed.restart(node).await.map(drop),
+        Fault::Pause { node } => testbed.resume(node).await,
+        Fault::Drain { node } => testbed.undrain(node).await,
+        Fault::Restart { .. }
+        | Fault::Restore { .. }
+        | Fault::Clone { .. }
+        | Fault::CrashActor { .. }
+        | Fault::Link { .. }
+        | Fault::AppLink { .. }
+        | Fault::Connections { .. }
+        | Fault::Machine { .. }
+        | Fault::Inside { .. }
+        | Fault::Expire { .. } => Ok(()),
     }
-    let known: Vec<&str> = nodes.iter().map(|node| node.spec.name.as_str()).collect();
-    Err(TestbedError::UnknownNode { node: name.chars().take(80).collect(), known: known.join(", ") })
 }
 
-fn is_active(active: &Active, nodes: &[NodeView]) -> bool {
-    let node = active.fault.node().and_then(|name| find(nodes, name));
-    let current = node.filter(|node| node.incarnation == active.incarnation);
-    match &active.fault {
-        Fault::Link { .. } | Fault::Machine { .. } | Fault::Inside { .. } | Fault::Expire { .. } => true,
-        Fault::Restart { .. } | Fault::Restore { .. } | Fault::Clone { .. } | Fault::CrashActor { .. } => {
-            false
-        }
-        Fault::Kill { .. } => {
-            current.is_some_and(|node| matches!(node.process_state, ProcessState::Exited(_)))
-        }
-        Fault::Pause { .. } => current.is_some_and(|node| node.process_state == ProcessState::Paused),
-        Fault::Drain { .. } => {
-            current.is_some_and(|node| !matches!(node.process_state, ProcessState::Exited(_)))
-        }
+impl Active {
+    /// What is left of the fault, for each node. A node may have been started again, or removed.
+    fn remaining(&self, nodes: &[NodeView]) -> Vec<Fault> {
+        let mut parts = self.resolved.fault.for_each_node();
+        parts.retain(|part| {
+            let node = part.node().and_then(|name| find(nodes, name));
+            let current =
+                node.filter(|node| self.incarnations.get(&node.spec.name) == Some(&node.incarnation));
+            match part {
+                Fault::AppLink { .. }
+                | Fault::Connections { .. }
+                | Fault::Machine { .. }
+                | Fault::Expire { .. } => true,
+                Fault::Restart { .. }
+                | Fault::Restore { .. }
+                | Fault::Clone { .. }
+                | Fault::CrashActor { .. } => false,
+                Fault::Link { from, to, .. } => {
+                    [from, to].iter().all(|place| place.find(&specs(nodes)).is_ok())
+                }
+                Fault::Inside { .. } => node.is_some(),
+                Fault::Kill { .. } => current.is_some_and(NodeView::has_exited),
+                Fault::Pause { .. } => current.is_some_and(|node| node.process_state == ProcessState::Paused),
+                Fault::Drain { .. } => current.is_some_and(|node| !node.has_exited()),
+            }
+        });
+        parts
     }
 }
 
 fn describe(id: u64, active: &Active, is_ongoing: bool) -> ActiveJson {
+    let Resolved { fault, machines, warning, .. } = &active.resolved;
     let remaining_ms =
         active.heals_at.map(|at| at.saturating_duration_since(Instant::now()).as_millis() as u64);
     ActiveJson {
         id: format!("f{id}"),
-        text: active.fault.to_string(),
-        fault: active.fault.clone(),
-        heals_in_ms: remaining_ms.filter(|_| is_ongoing),
+        text: fault.to_string(),
+        fault: fault.clone(),
+        heals_in_ms: if is_ongoing { remaining_ms } else { None },
         active: is_ongoing,
-        machines: active.targets.iter().map(|target| target.machine).collect(),
+        machines: machines.iter().map(|machine| machine.identity.id).collect(),
         span: Some(active.span),
+        warning: warning.clone(),
     }
 }

@@ -18,6 +18,13 @@ pub enum ChaosError {
     /// The cluster has no Machine, app or host name to which the fault applies.
     #[error("{0}")]
     NoTarget(String),
+    #[error(
+        "faults between apps need the isolation `netns`: the connections of `portable` Machines do not pass through \
+         Skein; `skein doctor` says what this host lacks"
+    )]
+    Portable,
+    #[error("both sides are external Machines or hosts outside, whose connections do not pass through Skein")]
+    BothOutside,
     /// The nodes do not agree on a leader of the cluster store.
     #[error("the cluster store has no leader now; try again in a few seconds, or name a node")]
     NoLeader,
@@ -39,10 +46,24 @@ pub enum ChaosError {
 }
 
 impl ChaosError {
+    /// Describes what is missing, and lists some of what exists.
+    pub(crate) fn no_target<'a>(
+        missing: std::fmt::Arguments<'_>,
+        existing: impl IntoIterator<Item = &'a str>,
+        what: &str,
+    ) -> Self {
+        const LISTED: usize = 10;
+        let existing: Vec<&str> = existing.into_iter().take(LISTED).collect();
+        Self::NoTarget(match existing.as_slice() {
+            [] => format!("{missing}"),
+            _ => format!("{missing}; {what}: {}", existing.join(", ")),
+        })
+    }
+
     /// Returns the HTTP status for the API's response.
     pub fn status(&self) -> u16 {
         match self {
-            Self::Invalid(_) | Self::Place(_) | Self::NoTarget(_) => 422,
+            Self::Invalid(_) | Self::Place(_) | Self::NoTarget(_) | Self::Portable | Self::BothOutside => 422,
             Self::NoLeader | Self::NoNode => 409,
             Self::Node(error) => error.status(),
             Self::Apply { .. } => 502,

@@ -8,12 +8,11 @@ use serde::{Deserialize, Deserializer, Serialize};
 use skein_events::SpanRef;
 use skein_model::MachineId;
 use skein_model::fault::LinkRule;
+use skein_testbed::NodeSpec;
 
-use crate::place::Place;
+use crate::place::{self, Place};
 
-/// The name that stands for the node that leads the cluster store when a fault is injected.
-pub const LEADER: &str = "leader";
-
+/// Each `node` is a list with commas of nodes, regions, `leader` and `random`. An injected fault has only nodes there.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "snake_case")]
 pub enum Fault {
@@ -47,11 +46,29 @@ pub enum Fault {
         #[serde(flatten)]
         effect: LinkFault,
     },
+    /// The same between Machines. A [`Self::Link`] becomes this when it is injected with a place that is no node or region.
+    AppLink {
+        from: Place,
+        to: Place,
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        one_way: bool,
+        #[serde(flatten)]
+        effect: LinkFault,
+    },
+    /// TCP connections between Machines are reset or refused.
+    Connections {
+        from: Place,
+        to: Place,
+        /// Whether the connections that `to` opens are unaffected.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        one_way: bool,
+        effect: ConnectionFault,
+    },
     /// Some Machines misbehave.
     Machine {
-        /// The id of a Machine, or the name of an app.
+        /// Ids of Machines or names of apps, with commas, or `random`.
         machine: String,
-        /// A region or node, to select only the app's Machines there.
+        /// A region, a node, the id of a Machine or `random`, to select only some Machines of the app.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         place: Option<String>,
         #[serde(flatten)]
@@ -71,7 +88,7 @@ pub enum Fault {
 }
 
 impl Fault {
-    /// Returns the name of the node that the fault affects, if it affects a single node.
+    /// Returns the nodes, with commas, if this is a fault of nodes.
     pub fn node(&self) -> Option<&str> {
         match self {
             Self::Kill { node }
@@ -82,11 +99,62 @@ impl Fault {
             | Self::CrashActor { node, .. }
             | Self::Drain { node }
             | Self::Inside { node, .. } => Some(node),
-            Self::Link { .. } | Self::Machine { .. } | Self::Expire { .. } => None,
+            Self::Link { .. }
+            | Self::AppLink { .. }
+            | Self::Connections { .. }
+            | Self::Machine { .. }
+            | Self::Expire { .. } => None,
         }
     }
 
-    /// Replaces the node of a fault that affects a single node.
+    /// Returns the same fault for each of its nodes, or the fault itself if it is no fault of nodes.
+    pub(crate) fn for_each_node(&self) -> Vec<Self> {
+        let Some(nodes) = self.node() else { return vec![self.clone()] };
+        let with_node = |name: &str| {
+            let mut fault = self.clone();
+            fault.set_node(name.to_owned());
+            fault
+        };
+        place::words(nodes).map(with_node).collect()
+    }
+
+    /// Returns the two sides of a fault that has places.
+    pub(crate) fn places(&self) -> Option<[&Place; 2]> {
+        let (Self::Link { from, to, .. }
+        | Self::AppLink { from, to, .. }
+        | Self::Connections { from, to, .. }) = self
+        else {
+            return None;
+        };
+        Some([from, to])
+    }
+
+    pub(crate) fn places_mut(&mut self) -> Option<[&mut Place; 2]> {
+        let (Self::Link { from, to, .. }
+        | Self::AppLink { from, to, .. }
+        | Self::Connections { from, to, .. }) = self
+        else {
+            return None;
+        };
+        Some([from, to])
+    }
+
+    /// Whether the fault acts between Machines, in a cluster with these nodes.
+    pub fn is_between_apps(&self, nodes: &[NodeSpec]) -> bool {
+        let Some(places) = self.places() else { return false };
+        !matches!(self, Self::Link { .. }) || !places.iter().all(|place| place.has_only_nodes(nodes))
+    }
+
+    /// The fault as it is if it has a duration: `reset` then goes on.
+    #[must_use]
+    pub fn lasting(mut self) -> Self {
+        if let Self::Connections { effect: effect @ ConnectionFault::Reset, .. } = &mut self {
+            *effect = ConnectionFault::KeepResetting;
+        }
+        self
+    }
+
+    /// Replaces the nodes of a fault of nodes.
     pub(crate) fn set_node(&mut self, name: String) {
         match self {
             Self::Kill { node }
@@ -97,7 +165,11 @@ impl Fault {
             | Self::CrashActor { node, .. }
             | Self::Drain { node }
             | Self::Inside { node, .. } => *node = name,
-            Self::Link { .. } | Self::Machine { .. } | Self::Expire { .. } => {}
+            Self::Link { .. }
+            | Self::AppLink { .. }
+            | Self::Connections { .. }
+            | Self::Machine { .. }
+            | Self::Expire { .. } => {}
         }
     }
 
@@ -110,13 +182,19 @@ impl Fault {
                 | Self::Clone { .. }
                 | Self::CrashActor { .. }
                 | Self::Machine { effect: MachineFault::Crash, .. }
+                | Self::Connections { effect: ConnectionFault::Reset, .. }
         )
     }
 
     /// Whether nodes imitate the fault. The testbed causes all others itself.
     pub(crate) fn is_imitated(&self) -> bool {
         match self {
-            Self::Link { .. } | Self::Machine { .. } | Self::Inside { .. } | Self::Expire { .. } => true,
+            Self::Link { .. }
+            | Self::AppLink { .. }
+            | Self::Connections { .. }
+            | Self::Machine { .. }
+            | Self::Inside { .. }
+            | Self::Expire { .. } => true,
             Self::Kill { .. }
             | Self::Pause { .. }
             | Self::Restart { .. }
@@ -131,7 +209,10 @@ impl Fault {
     /// from the API and from files are checked with this.
     pub fn problem(&self) -> Option<&'static str> {
         match self {
-            Self::Link { effect, .. } => effect.problem(),
+            Self::Link { effect, .. } | Self::AppLink { effect, .. } => effect.problem(),
+            Self::Connections { one_way, effect, .. } => {
+                (*one_way && *effect != ConnectionFault::Refuse).then_some("reset has no option --one-way")
+            }
             Self::Machine { effect, .. } => effect.problem(),
             Self::Inside { effect, .. } => effect.problem(),
             Self::Kill { .. }
@@ -144,6 +225,18 @@ impl Fault {
             | Self::Expire { .. } => None,
         }
     }
+}
+
+/// The effect on the TCP connections between Machines.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ConnectionFault {
+    /// Both ends of each open connection get a reset. This fault needs no healing.
+    Reset,
+    /// The same happens to each new connection too.
+    KeepResetting,
+    /// New connections are refused, and open ones stay.
+    Refuse,
 }
 
 /// The effect on a Machine.
@@ -315,6 +408,9 @@ pub struct InjectJson {
     /// fault lasts until it is healed through the API.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub for_ms: Option<u64>,
+    /// Decides what `random` stands for. Without it, each injection chooses anew.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub seed: Option<u64>,
 }
 
 /// Deserializes a fault from an object, or from a string such as `partition iad lhr`.
@@ -353,6 +449,9 @@ pub struct ActiveJson {
     /// The span of its injection; `None` from a testbed of an earlier version.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub span: Option<SpanRef>,
+    /// Why the fault can have no effect.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub warning: Option<String>,
 }
 
 #[cfg(test)]

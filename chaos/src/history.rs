@@ -10,6 +10,7 @@ use skein_model::{MachineId, NodeName};
 use skein_testbed::NodeSpec;
 
 use crate::fault::{Fault, NodeFault};
+use crate::place;
 use crate::rules::rules;
 
 /// The events that are kept.
@@ -159,11 +160,12 @@ fn affected_nodes(fault: &Fault, nodes: &[NodeSpec]) -> Vec<Vec<NodeName>> {
     let mut fault = fault.clone();
     if let Fault::Link { one_way, .. } = &mut fault {
         *one_way = false;
-        // The places of a fault are checked before it is injected.
+        // A place is unknown only after its nodes were removed.
         let tables = rules([&fault], nodes).unwrap_or_default();
         return tables.into_iter().map(|links| links.into_iter().map(|link| link.peer).collect()).collect();
     }
-    let own = nodes.iter().filter(|node| fault.node() == Some(node.name.as_str()));
+    let names = || place::words(fault.node().unwrap_or_default());
+    let own = nodes.iter().filter(|node| names().any(|name| name == node.name.as_str()));
     vec![own.map(|node| node.name.clone()).collect(); nodes.len()]
 }
 
@@ -176,6 +178,8 @@ fn affects_requests(fault: &Fault) -> bool {
         | Fault::CrashActor { .. }
         | Fault::Drain { .. }
         | Fault::Link { .. }
+        | Fault::AppLink { .. }
+        | Fault::Connections { .. }
         | Fault::Machine { .. } => true,
         Fault::Inside { effect, .. } => {
             matches!(effect, NodeFault::Stall | NodeFault::Overload { .. } | NodeFault::Freeze)

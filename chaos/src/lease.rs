@@ -374,6 +374,8 @@ mod tests {
             changed_ms: 0,
             seen_ms: 0,
             configured: true,
+            external: false,
+            network: None,
         };
         let started = machine(MachineState::Started, false);
         assert_eq!(

@@ -16,6 +16,7 @@ mod engine;
 mod error;
 mod fault;
 mod history;
+mod inventory;
 mod lease;
 mod lookup;
 mod metrics;
@@ -27,6 +28,7 @@ mod parse;
 mod place;
 mod record;
 pub mod report;
+mod resolve;
 mod rules;
 mod run;
 mod scenario;
@@ -38,11 +40,11 @@ pub use api::router;
 pub use calls::FaultCalls;
 pub use engine::Faults;
 pub use error::ChaosError;
-pub use fault::{ActiveJson, Fault, InjectJson, LEADER, LinkFault, MachineFault, NodeFault};
+pub use fault::{ActiveJson, ConnectionFault, Fault, InjectJson, LinkFault, MachineFault, NodeFault};
 pub use history::Export;
 pub use lease::Lease;
 pub use parse::{FORMS, ParseFaultError};
-pub use place::{Place, UnknownPlace};
+pub use place::{OUTSIDE, Place, UnknownPlace};
 pub use record::{
     Agreement, Confirmation, ExampleTrace, Failure, FailureKind, FaultRecord, Outage, RunRecord, RunTraces,
     Second, StartRecord, StepRecord, TimelineEntry, TimelineEntryKind, Traffic, ViolationRecord, Writes,

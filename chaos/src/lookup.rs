@@ -5,16 +5,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use skein_api_client::{CallError, Client};
+use skein_api_types::StatusJson;
 use skein_api_types::actors::CrashActorJson;
 use skein_api_types::machines::{SendSignal, Signal};
-use skein_api_types::{SeenMachineJson, StatusJson};
-use skein_model::machine::{MachineConfig, MachineState};
-use skein_model::{AppName, NodeName, NodeNumber};
+use skein_model::machine::MachineConfig;
+use skein_model::{AppName, NodeName};
 use skein_testbed::{NodeView, Testbed, TestbedError};
 
 use crate::error::ChaosError;
-use crate::fault::MachineFault;
-use crate::node_faults::AffectedMachine;
+use crate::inventory::{Inventory, KnownMachine};
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The domain of `APP.flycast` names, by which Machines reach an app privately.
@@ -36,70 +35,15 @@ pub(crate) async fn leader(testbed: &Testbed) -> Result<String, ChaosError> {
     leader.map(|(name, _)| name.to_string()).ok_or(ChaosError::NoLeader)
 }
 
-/// Returns the Machines to which a fault applies. `machine` is the id of a Machine or the name of an app, and
-/// `place` selects a region or a node.
-///
-/// # Errors
-/// [`ChaosError::NoTarget`], or an error of a node.
-pub(crate) async fn machines(
-    testbed: &Testbed,
-    machine: &str,
-    place: Option<&str>,
-    effect: MachineFault,
-) -> Result<Vec<(AffectedMachine, AppName)>, ChaosError> {
+pub(crate) async fn inventory(testbed: &Testbed) -> Result<Inventory, ChaosError> {
     let node = any_node(testbed)?;
-    let seen = node.client.seen_machines().await.map_err(node.failed())?;
-    let nodes = node.client.nodes().await.map_err(node.failed())?;
-    let name_of = |number: NodeNumber| nodes.iter().find(|node| node.number == number).map(|node| &node.name);
-    let all: Vec<(&SeenMachineJson, &AppName, &NodeName)> =
-        seen.iter().filter_map(|seen| Some((seen, seen.app.as_ref()?, name_of(seen.node)?))).collect();
-    let named: Vec<_> = all
-        .iter()
-        .filter(|(seen, app, _)| seen.id.to_string() == machine || app.as_str() == machine)
-        .collect();
-    if named.is_empty() {
-        let apps: BTreeSet<&str> = all.iter().map(|(_, app, _)| app.as_str()).collect();
-        return Err(no_target(
-            format_args!("there is no Machine or app {machine:?}"),
-            apps,
-            "apps with Machines",
-        ));
-    }
-    let is_there = |seen: &SeenMachineJson, node: &NodeName| {
-        place.is_none_or(|place| seen.region.as_str() == place || node.as_str() == place)
-    };
-    let mut there: Vec<_> = named.iter().filter(|(seen, _, node)| is_there(seen, node)).collect();
-    if there.is_empty() {
-        let regions: BTreeSet<&str> = named.iter().map(|(seen, ..)| seen.region.as_str()).collect();
-        let place = place.unwrap_or_default();
-        return Err(no_target(format_args!("{machine} has no Machine in {place:?}"), regions, "its regions"));
-    }
-    if effect == MachineFault::Crash {
-        there.retain(|(seen, ..)| seen.state == MachineState::Started);
-        if there.is_empty() {
-            return Err(ChaosError::NoTarget(format!("no Machine of {machine} is started there")));
-        }
-    }
-    let mut targets = Vec::new();
-    for (seen, app, node) in there {
-        if effect == MachineFault::FailChecks
-            && !has_checks(&running_node_named(testbed, node)?, seen, app).await?
-        {
-            continue;
-        }
-        targets.push((AffectedMachine { machine: seen.id, node: (*node).clone() }, (*app).clone()));
-    }
-    if targets.is_empty() {
-        return Err(ChaosError::NoTarget(format!(
-            "no Machine of {machine} has a health check; add [[http_service.checks]] to its fly.toml and deploy it"
-        )));
-    }
-    Ok(targets)
+    Inventory::read(&node.client).await.map_err(node.failed())
 }
 
-async fn has_checks(node: &RunningNode, seen: &SeenMachineJson, app: &AppName) -> Result<bool, ChaosError> {
+pub(crate) async fn has_checks(testbed: &Testbed, machine: &KnownMachine) -> Result<bool, ChaosError> {
+    let node = running_node_named(testbed, &machine.node)?;
     let MachineConfig { services, checks, .. } =
-        node.client.machine(app, &seen.id).await.map_err(node.failed())?.config;
+        node.client.machine(&machine.identity.app, &machine.identity.id).await.map_err(node.failed())?.config;
     Ok(!checks.is_empty() || services.iter().any(|service| !service.checks.is_empty()))
 }
 
@@ -107,14 +51,13 @@ async fn has_checks(node: &RunningNode, seen: &SeenMachineJson, app: &AppName) -
 ///
 /// # Errors
 /// An error of the Machine's node.
-pub(crate) async fn crash(
-    testbed: &Testbed,
-    target: &AffectedMachine,
-    app: &AppName,
-) -> Result<(), ChaosError> {
+pub(crate) async fn crash(testbed: &Testbed, target: &KnownMachine) -> Result<(), ChaosError> {
     let node = running_node_named(testbed, &target.node)?;
     let request = SendSignal { signal: Signal::Name("SIGKILL".to_owned()) };
-    node.client.signal_machine(app, &target.machine, &request).await.map_err(node.failed())
+    node.client
+        .signal_machine(&target.identity.app, &target.identity.id, &request)
+        .await
+        .map_err(node.failed())
 }
 
 /// Kills the first actor of a node whose name begins with `words`, and returns its name.
@@ -154,21 +97,7 @@ pub(crate) async fn check_host(testbed: &Testbed, host: &str) -> Result<(), Chao
         return Ok(());
     }
     let known = known.iter().map(String::as_str);
-    Err(no_target(format_args!("no app has the host name {host:?}"), known, "host names"))
-}
-
-/// Describes what is missing, and lists some of what exists.
-fn no_target<'a>(
-    missing: std::fmt::Arguments<'_>,
-    existing: impl IntoIterator<Item = &'a str>,
-    what: &str,
-) -> ChaosError {
-    const LISTED: usize = 10;
-    let existing: Vec<&str> = existing.into_iter().take(LISTED).collect();
-    ChaosError::NoTarget(match existing.as_slice() {
-        [] => format!("{missing}"),
-        _ => format!("{missing}; {what}: {}", existing.join(", ")),
-    })
+    Err(ChaosError::no_target(format_args!("no app has the host name {host:?}"), known, "host names"))
 }
 
 struct RunningNode {

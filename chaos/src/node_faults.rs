@@ -4,6 +4,7 @@ use skein_model::node_faults::NodeFaults;
 use skein_model::{MachineId, NodeName};
 
 use crate::fault::{Fault, MachineFault, NodeFault};
+use crate::place;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct AffectedMachine {
@@ -19,7 +20,9 @@ pub(crate) fn node_faults<'a>(
     let mut combined = NodeFaults::default();
     for (fault, targets) in faults {
         match fault {
-            Fault::Inside { node: affected, effect } if affected == node.as_str() => {
+            Fault::Inside { node: affected, effect }
+                if place::words(affected).any(|name| name == node.as_str()) =>
+            {
                 add_effect(&mut combined, *effect);
             }
             Fault::Machine { effect, .. } => {
@@ -42,7 +45,9 @@ pub(crate) fn node_faults<'a>(
             | Fault::Clone { .. }
             | Fault::CrashActor { .. }
             | Fault::Drain { .. }
-            | Fault::Link { .. } => {}
+            | Fault::Link { .. }
+            | Fault::AppLink { .. }
+            | Fault::Connections { .. } => {}
         }
     }
     combined

@@ -3,12 +3,12 @@
 
 use std::str::FromStr;
 
-use crate::fault::{Fault, LinkFault, MachineFault, NodeFault};
-use crate::place::Place;
+use crate::fault::{ConnectionFault, Fault, LinkFault, MachineFault, NodeFault};
+use crate::place::{self, Place};
 use crate::units::{days, micros, millis, offset_ms, percent, rate};
 
 /// The form of each fault, for the help and for error messages.
-pub const FORMS: [&str; 27] = [
+pub const FORMS: [&str; 29] = [
     "kill NODE",
     "pause NODE",
     "restart NODE",
@@ -27,6 +27,8 @@ pub const FORMS: [&str; 27] = [
     "reorder PLACE PLACE 10% [--one-way]",
     "rate PLACE PLACE 1mbit [--one-way]",
     "jitter PLACE PLACE 50ms [--one-way]",
+    "reset PLACE PLACE",
+    "refuse PLACE PLACE [--one-way]",
     "crash MACHINE|APP [REGION]",
     "hang MACHINE|APP [REGION]",
     "slow MACHINE|APP [REGION] 90%",
@@ -57,6 +59,8 @@ impl FromStr for Fault {
     type Err = ParseFaultError;
 
     fn from_str(text: &str) -> Result<Self, ParseFaultError> {
+        // People put spaces after the commas of a list.
+        let text = text.split(',').map(str::trim).collect::<Vec<_>>().join(",");
         let mut words = text.split_whitespace();
         let kind = words.next().unwrap_or_default();
         let form = FORMS.iter().find(|form| form.split(' ').next() == Some(kind));
@@ -97,7 +101,7 @@ impl Arguments<'_> {
             return Err(format!("{kind} has no option --burst"));
         }
         let fault = self.parse(kind)?;
-        if self.one_way && !matches!(fault, Fault::Link { .. }) {
+        if self.one_way && fault.places().is_none() {
             return Err(format!("{kind} has no option --one-way"));
         }
         fault.problem().map_or(Ok(fault), |problem| Err(problem.to_owned()))
@@ -135,6 +139,8 @@ impl Arguments<'_> {
                 Ok(self.link(from, to, LinkFault::Reorder { share: percent(share)? }))
             }
             ("rate", [from, to, amount]) => Ok(self.link(from, to, LinkFault::Rate { bytes: rate(amount)? })),
+            ("reset", [from, to]) => Ok(self.connections(from, to, ConnectionFault::Reset)),
+            ("refuse", [from, to]) => Ok(self.connections(from, to, ConnectionFault::Refuse)),
             ("crash", [machine, place @ ..]) => machine_fault(machine, place, MachineFault::Crash),
             ("hang", [machine, place @ ..]) => machine_fault(machine, place, MachineFault::Hang),
             ("fail-checks", [machine, place @ ..]) => machine_fault(machine, place, MachineFault::FailChecks),
@@ -161,6 +167,15 @@ impl Arguments<'_> {
         }
     }
 
+    fn connections(&self, from: &str, to: &str, effect: ConnectionFault) -> Fault {
+        Fault::Connections {
+            from: from.to_owned().into(),
+            to: to.to_owned().into(),
+            one_way: self.one_way,
+            effect,
+        }
+    }
+
     fn link(&self, from: &str, to: &str, effect: LinkFault) -> Fault {
         let place = |text: &str| Place::from(text.to_owned());
         Fault::Link { from: place(from), to: place(to), one_way: self.one_way, effect }
@@ -168,12 +183,12 @@ impl Arguments<'_> {
 }
 
 fn machine_fault(machine: &str, place: &[&str], effect: MachineFault) -> Result<Fault, String> {
-    let place = match place {
-        [] => None,
-        [place] => Some((*place).to_owned()),
+    let (machine, place) = match place {
+        [] => place::split_narrowing(machine),
+        [place] => (machine, Some(*place)),
         [_, _, ..] => return Err(format!("{} words are too many", place.len() + 1)),
     };
-    Ok(Fault::Machine { machine: machine.to_owned(), place, effect })
+    Ok(Fault::Machine { machine: machine.to_owned(), place: place.map(str::to_owned), effect })
 }
 
 fn unexpected_arguments(kind: &str, words: &[&str]) -> String {

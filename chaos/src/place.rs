@@ -7,14 +7,22 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 use skein_testbed::NodeSpec;
 
-/// One end of a link fault: a node, a region, or all other nodes.
+/// The word that stands for the node that leads the cluster store when a fault is injected.
+pub(crate) const LEADER: &str = "leader";
+/// The word that stands for one running node or started Machine, which the seed chooses.
+pub(crate) const RANDOM: &str = "random";
+/// The word for all hosts outside the cluster.
+pub const OUTSIDE: &str = "outside";
+pub(crate) const EVERYONE: &str = "everyone";
+
+/// One end of a fault: some nodes or Machines, or all others.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "String", into = "String")]
 pub enum Place {
     /// All nodes. If only one end of the link is `Everyone`, [`rules`](crate::rules()) leaves out the nodes of the
     /// other end. Written as `everyone`.
     Everyone,
-    /// The node with this name, or the nodes in the region with this code.
+    /// A list with commas of nodes, regions, apps and Machines. `db@lhr` narrows an app.
     Named(String),
 }
 
@@ -26,30 +34,60 @@ pub struct UnknownPlace {
     known: String,
 }
 
+/// The words of a list with commas.
+pub(crate) fn words(list: &str) -> impl Iterator<Item = &str> {
+    list.split(',').filter(|word| !word.is_empty())
+}
+
+/// Splits `db@lhr` into the app and what narrows it.
+pub(crate) fn split_narrowing(word: &str) -> (&str, Option<&str>) {
+    word.split_once('@').map_or((word, None), |(app, within)| (app, Some(within)))
+}
+
+/// Whether `word` is the name or the region of a node.
+pub(crate) fn names_node(word: &str, node: &NodeSpec) -> bool {
+    node.name.as_str() == word || node.region.as_str() == word
+}
+
+/// Whether `word` stands for some of these nodes.
+pub(crate) fn stands_for_nodes(word: &str, nodes: &[NodeSpec]) -> bool {
+    [LEADER, RANDOM].contains(&word) || nodes.iter().any(|node| names_node(word, node))
+}
+
+impl UnknownPlace {
+    pub(crate) fn new(place: &str, nodes: &[NodeSpec]) -> Self {
+        let known: Vec<&str> = nodes.iter().map(|node| node.name.as_str()).collect();
+        Self { place: place.chars().take(80).collect(), known: known.join(", ") }
+    }
+}
+
 impl Place {
+    pub(crate) fn words(&self) -> impl Iterator<Item = &str> {
+        words(match self {
+            Self::Everyone => EVERYONE,
+            Self::Named(list) => list,
+        })
+    }
+
+    pub(crate) fn has_only_nodes(&self, nodes: &[NodeSpec]) -> bool {
+        self.words().all(|word| word == EVERYONE || stands_for_nodes(word, nodes))
+    }
+
     /// Returns the indexes of the matching nodes in `nodes`, in order.
     ///
     /// # Errors
     /// [`UnknownPlace`] if no node matches.
     pub fn find(&self, nodes: &[NodeSpec]) -> Result<Vec<usize>, UnknownPlace> {
-        let all = 0..nodes.len();
-        let Self::Named(place) = self else { return Ok(all.collect()) };
-        if let Some(index) = nodes.iter().position(|node| node.name.as_str() == place) {
-            return Ok(vec![index]);
-        }
-        let in_region: Vec<usize> = all.filter(|index| nodes[*index].region.as_str() == place).collect();
-        if in_region.is_empty() {
-            let known: Vec<&str> = nodes.iter().map(|node| node.name.as_str()).collect();
-            let place = place.chars().take(80).collect();
-            return Err(UnknownPlace { place, known: known.join(", ") });
-        }
-        Ok(in_region)
+        let is_named =
+            |index: &usize| self.words().any(|word| word == EVERYONE || names_node(word, &nodes[*index]));
+        let found: Vec<usize> = (0..nodes.len()).filter(is_named).collect();
+        if found.is_empty() { Err(UnknownPlace::new(&self.to_string(), nodes)) } else { Ok(found) }
     }
 }
 
 impl From<String> for Place {
     fn from(text: String) -> Self {
-        if text == "everyone" { Self::Everyone } else { Self::Named(text) }
+        if text == EVERYONE { Self::Everyone } else { Self::Named(text) }
     }
 }
 impl From<Place> for String {
@@ -66,7 +104,7 @@ impl FromStr for Place {
 impl fmt::Display for Place {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Everyone => "everyone",
+            Self::Everyone => EVERYONE,
             Self::Named(name) => name,
         })
     }

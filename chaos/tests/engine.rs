@@ -29,7 +29,7 @@ async fn testbed_in(dir: &tempfile::TempDir, regions: &str) -> (Testbed, Faults)
 }
 
 async fn inject(faults: &Faults, text: &str, for_ms: Option<u64>) -> Result<ActiveJson, ChaosError> {
-    faults.inject(InjectJson { fault: text.parse().unwrap(), for_ms }).await
+    faults.inject(InjectJson { fault: text.parse().unwrap(), for_ms, seed: Some(1) }).await
 }
 
 /// Returns the peers for which a node has link rules, or `None` if the node received none.

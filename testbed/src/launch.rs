@@ -39,7 +39,7 @@ const JOIN_TTL_SECONDS: u64 = 600;
 const MAX_HANDSHAKES: u32 = 10_000;
 /// In testbeds with more nodes than this, each node runs on one thread. The nodes share a few cores, and
 /// more threads would only cause more context switches.
-const MANY_NODES: usize = 10;
+pub const MANY_NODES: usize = 10;
 /// The timeout for API calls to the first node during the launch.
 const CALL_TIMEOUT: Duration = Duration::from_secs(15);
 /// The time that a node waits for requests in flight after SIGTERM.

@@ -32,7 +32,7 @@ pub use down::{DownResult, end, stop};
 pub use error::TestbedError;
 pub use home::{ClusterDir, ClusterName, Home, InvalidName, Lock, LockError, REMOVE_SUBCOMMAND};
 pub use kept::StoppedTestbed;
-pub use launch::{Latency, LaunchOptions};
+pub use launch::{Latency, LaunchOptions, MANY_NODES};
 pub use node::{AcmeOptions, NODE_LOG, NodeView, ProcessState};
 pub use otlp::{Collector, CollectorError, Store, StoreLimits, Viewer};
 pub use process::adopt_orphans;

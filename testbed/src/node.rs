@@ -39,6 +39,10 @@ pub struct NodeView {
 }
 
 impl NodeView {
+    pub fn has_exited(&self) -> bool {
+        matches!(self.process_state, ProcessState::Exited(_))
+    }
+
     /// Returns the address of the node's API if the node's process runs.
     pub fn api(&self) -> Option<&str> {
         if self.process_state != ProcessState::Running {

@@ -132,6 +132,10 @@ impl Testbed {
         &self.0.dir
     }
 
+    pub fn isolation(&self) -> Isolation {
+        self.0.isolation
+    }
+
     pub fn token(&self) -> &str {
         &self.0.token
     }

@@ -26,7 +26,7 @@ use std::path::PathBuf;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use skein_model::fault::LinkRule;
-use skein_model::id::{AppName, MachineId, NodeName, NodeNumber, OrgSlug};
+use skein_model::id::{AppName, MachineId, NetworkId, NodeName, NodeNumber, OrgSlug};
 use skein_model::machine::MachineState;
 use skein_model::region::RegionCode;
 
@@ -224,6 +224,12 @@ pub struct SeenMachineJson {
     /// Whether the answering node has the Machine's configuration. Without it, the node routes no requests to
     /// the Machine.
     pub configured: bool,
+    /// Whether the Machine stands for an existing server.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub external: bool,
+    /// The private network of its app.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub network: Option<NetworkId>,
 }
 
 /// The body of `POST /skein/v1/testbed/nodes`.

@@ -19,10 +19,10 @@ const HEALING_GRACE: Duration = Duration::from_secs(10);
 ///
 /// # Errors
 /// The message of the API.
-pub(super) async fn inject(client: Client, timed: TimedFault) -> Result<ActiveJson, String> {
+pub(super) async fn inject(client: Client, timed: TimedFault, seed: u64) -> Result<ActiveJson, String> {
     // The testbed heals the fault by itself if this run can't.
     let for_ms = timed.lasts.map(|lasts| millis(lasts + HEALING_GRACE));
-    let body = InjectJson { fault: timed.fault, for_ms };
+    let body = InjectJson { fault: timed.fault, for_ms, seed: Some(seed) };
     client.with_timeout(TIMEOUT).inject(&body).await.map_err(|error| error.message())
 }
 

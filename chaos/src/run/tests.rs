@@ -60,6 +60,8 @@ fn healthy_cluster(at_ms: u64) -> Observation {
         changed_ms: 1,
         seen_ms: 1,
         configured: true,
+        external: false,
+        network: None,
     };
     let machines: Vec<SeenMachineJson> = peers.iter().map(machine).collect();
     let report = NodeReport {

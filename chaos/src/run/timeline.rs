@@ -5,6 +5,7 @@ use std::cmp::Reverse;
 use std::sync::Arc;
 use std::time::Duration;
 
+use skein_model::Random as _;
 use skein_model::random::Seed;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -140,7 +141,10 @@ impl<'a> Timeline<'a> {
             Planned::Fault(timed) => {
                 let (index, entry) = state.on_inject(at, &timed.fault, timed.lasts);
                 self.injected.push(timed);
-                let result = inject::inject(client, timed.clone());
+                let seed = Seed::new(self.context.options.seed)
+                    .child(&format!("fault {index}"))
+                    .below(u32::MAX as usize);
+                let result = inject::inject(client, timed.clone(), seed as u64);
                 self.tasks.spawn(async move { Event::Injected(index, result.await) });
                 Some(entry)
             }

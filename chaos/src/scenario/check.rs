@@ -8,7 +8,8 @@ use skein_model::{AppName, RegionCode};
 use skein_testbed::NodeSpec;
 
 use super::{AppSpec, Expect, Load, Scenario, Step, TimedFault};
-use crate::fault::{Fault, LEADER};
+use crate::fault::Fault;
+use crate::place::LEADER;
 use crate::rules::rules;
 
 /// What was read, with the positions that later checks need.
@@ -170,6 +171,8 @@ fn process_of(fault: &Fault) -> Option<&str> {
         | Fault::Clone { node }
         | Fault::Drain { node } => Some(node),
         Fault::Link { .. }
+        | Fault::AppLink { .. }
+        | Fault::Connections { .. }
         | Fault::Machine { .. }
         | Fault::Inside { .. }
         | Fault::Expire { .. }

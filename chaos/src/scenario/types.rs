@@ -70,6 +70,8 @@ impl Scenario {
                 | Fault::CrashActor { .. }
                 | Fault::Drain { .. }
                 | Fault::Link { .. }
+                | Fault::AppLink { .. }
+                | Fault::Connections { .. }
                 | Fault::Inside { .. } => {}
             }
         }

@@ -15,6 +15,7 @@ use skein_images::manifest::own_architecture;
 use skein_model::build::Build;
 use skein_model::edges::Unready;
 use skein_model::facts::{IMAGES_LEVEL, Node, RELEASES_LEVEL};
+use skein_model::machine::EXTERNAL_KEY;
 use skein_model::suspicion::Proximity;
 use skein_model::{MachineId, NodeNumber};
 use skein_node::host_id;
@@ -176,6 +177,10 @@ pub(super) async fn machines(
                 changed_ms: machine.record.changed_ms,
                 seen_ms: unix_ms.saturating_sub(monotonic_ms.saturating_sub(machine.seen_ms)),
                 configured: machine.config.is_some(),
+                external: machine
+                    .last_config()
+                    .is_some_and(|config| config.metadata.contains_key(EXTERNAL_KEY)),
+                network: app.map(|app| app.network),
             })
         });
     Ok(ok(&visible_machines.collect::<Vec<_>>()))

@@ -1,0 +1,178 @@
+//! The nodes and Machines of a cluster, and which of the Machines the words of a fault stand for.
+
+use std::collections::BTreeSet;
+
+use skein_api_client::{CallError, Client};
+use skein_model::app_faults::{MachineFilter, MachineIdentity, Selector};
+use skein_model::machine::MachineState;
+use skein_model::{NetworkId, NodeName, NodeNumber, Random};
+use skein_testbed::NodeSpec;
+
+use crate::error::ChaosError;
+use crate::place::{self, EVERYONE, OUTSIDE, Place, RANDOM, UnknownPlace};
+
+/// `iad@all` is the app `iad`, where that word alone is a region.
+pub(crate) const ALL: &str = "all";
+
+#[derive(Debug, Default)]
+pub(crate) struct Inventory {
+    nodes: Vec<(NodeNumber, NodeSpec)>,
+    /// Ordered by app and node. Ids differ between clusters, and a seed has to choose alike in each.
+    machines: Vec<KnownMachine>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct KnownMachine {
+    pub(crate) identity: MachineIdentity,
+    pub(crate) node: NodeName,
+    pub(crate) network: Option<NetworkId>,
+    pub(crate) is_started: bool,
+}
+
+impl KnownMachine {
+    fn is_within(&self, place: &str) -> bool {
+        let MachineIdentity { region, id, .. } = self.identity;
+        place::words(place)
+            .any(|word| [ALL, RANDOM, region.as_str(), self.node.as_str(), &id.to_string()].contains(&word))
+    }
+}
+
+impl Inventory {
+    /// Asks a node what it knows.
+    pub(crate) async fn read(client: &Client) -> Result<Self, CallError> {
+        let nodes = client.nodes().await?;
+        let machines = client.seen_machines().await?.into_iter().filter(|seen| !seen.state.is_final());
+        let machines = machines.filter_map(|seen| {
+            Some(KnownMachine {
+                identity: MachineIdentity {
+                    app: seen.app?,
+                    region: seen.region,
+                    node: seen.node,
+                    id: seen.id,
+                    is_external: seen.external,
+                },
+                node: nodes.iter().find(|node| node.number == seen.node)?.name.clone(),
+                network: seen.network,
+                is_started: seen.state == MachineState::Started,
+            })
+        });
+        let mut machines: Vec<KnownMachine> = machines.collect();
+        machines
+            .sort_by_key(|machine| (machine.identity.app.clone(), machine.node.clone(), machine.identity.id));
+        let nodes =
+            nodes.into_iter().map(|node| (node.number, NodeSpec { name: node.name, region: node.region }));
+        Ok(Self { nodes: nodes.collect(), machines })
+    }
+
+    fn apps(&self) -> BTreeSet<&str> {
+        self.machines.iter().map(|machine| machine.identity.app.as_str()).collect()
+    }
+
+    /// Returns at least one Machine. `names` has apps and ids of Machines, and `within` narrows them.
+    pub(crate) fn machines(
+        &self,
+        names: &str,
+        within: Option<&str>,
+        rng: &mut impl Random,
+    ) -> Result<Vec<&KnownMachine>, ChaosError> {
+        let is_any = names == RANDOM && !self.apps().contains(RANDOM);
+        let has_name = |machine: &KnownMachine, name: &str| {
+            is_any || machine.identity.app.as_str() == name || machine.identity.id.to_string() == name
+        };
+        let is_unknown = |name: &&str| !self.machines.iter().any(|machine| has_name(machine, name));
+        if let Some(name) = place::words(names).find(is_unknown) {
+            return Err(ChaosError::no_target(
+                format_args!("there is no Machine or app {name:?}"),
+                self.apps(),
+                "apps with Machines",
+            ));
+        }
+        let named =
+            || self.machines.iter().filter(|machine| place::words(names).any(|name| has_name(machine, name)));
+        let within = within.unwrap_or(ALL);
+        let there: Vec<&KnownMachine> = named().filter(|machine| machine.is_within(within)).collect();
+        if there.is_empty() {
+            let regions: BTreeSet<&str> = named().map(|machine| machine.identity.region.as_str()).collect();
+            return Err(ChaosError::no_target(
+                format_args!("{names} has no Machine in {within:?}"),
+                regions,
+                "its regions",
+            ));
+        }
+        if is_any || within == RANDOM {
+            let started = started(there, names)?;
+            return Ok(vec![started[rng.below(started.len())]]);
+        }
+        Ok(there)
+    }
+
+    /// Translates one side of a fault between apps. A random Machine in `place` is replaced by the chosen one.
+    pub(crate) fn side(&self, place: &mut Place, rng: &mut impl Random) -> Result<Vec<Selector>, ChaosError> {
+        let mut words = Vec::new();
+        for word in place.words() {
+            words.push(match place::split_narrowing(word) {
+                (app, Some(RANDOM)) => {
+                    format!("{app}@{}", self.machines(app, Some(RANDOM), rng)?[0].identity.id)
+                }
+                _ => word.to_owned(),
+            });
+        }
+        *place = words.join(",").into();
+        words.iter().map(|word| self.selector(word)).collect()
+    }
+
+    fn selector(&self, word: &str) -> Result<Selector, ChaosError> {
+        let unknown = |word: &str| {
+            let nodes: Vec<NodeSpec> = self.nodes.iter().map(|(_, node)| node.clone()).collect();
+            ChaosError::no_target(
+                format_args!("{}", UnknownPlace::new(word, &nodes)),
+                self.apps(),
+                "apps with Machines",
+            )
+        };
+        match word {
+            EVERYONE => return Ok(Selector::Others),
+            OUTSIDE => return Ok(Selector::Outside),
+            _ => {}
+        }
+        if let Some(filter) = self.location(word) {
+            return Ok(Selector::Machines(filter));
+        }
+        let (app, within) = place::split_narrowing(word);
+        let machine = self.machines.iter().find(|machine| machine.identity.app.as_str() == app);
+        let app = machine.ok_or_else(|| unknown(app))?.identity.app.clone();
+        let filter = match within {
+            None | Some(ALL) => MachineFilter::default(),
+            Some(within) => self.location(within).ok_or_else(|| unknown(within))?,
+        };
+        Ok(Selector::Machines(MachineFilter { app: Some(app), ..filter }))
+    }
+
+    /// The Machines of the node or the region of this name, or the one with this id.
+    fn location(&self, word: &str) -> Option<MachineFilter> {
+        let any = MachineFilter::default();
+        if let Some((number, node)) = self.nodes.iter().find(|(_, node)| place::names_node(word, node)) {
+            let node_number = (node.name.as_str() == word).then_some(*number);
+            return Some(MachineFilter { region: Some(node.region), node: node_number, ..any });
+        }
+        let machine = self.machines.iter().find(|machine| machine.identity.id.to_string() == word)?;
+        Some(MachineFilter { id: Some(machine.identity.id), ..any })
+    }
+
+    /// The Machines that one side of a fault has now.
+    pub(crate) fn members(&self, side: &[Selector], other_side: &[Selector]) -> Vec<&KnownMachine> {
+        self.machines.iter().filter(|machine| machine.identity.is_in(side, other_side)).collect()
+    }
+}
+
+/// Returns those that are started, at least one.
+pub(crate) fn started<'m>(
+    mut machines: Vec<&'m KnownMachine>,
+    names: &str,
+) -> Result<Vec<&'m KnownMachine>, ChaosError> {
+    machines.retain(|machine| machine.is_started);
+    if machines.is_empty() {
+        return Err(ChaosError::NoTarget(format!("no Machine of {names} is started there")));
+    }
+    Ok(machines)
+}
