@@ -52,6 +52,27 @@ pub(crate) fn confirm(
     }
 }
 
+/// Returns what the packets and connections of the private network show of the fault with this id.
+pub(crate) fn confirm_in_private_network(fault: &Fault, id: &str, now: &Observation) -> Option<String> {
+    /// Longer than any simulated round trip. It stands for the usual wait until a call has been answered.
+    const LONGEST_USUAL_WAIT_S: f64 = 0.3;
+    /// A quarter of the longest time for which a slow Machine is stopped.
+    const LEAST_ADDED_WAIT_S: f64 = 0.05;
+    let share =
+        if let Fault::Machine { effect: MachineFault::Slow { share }, .. } = fault { *share } else { 1.0 };
+    now.nodes.iter().find_map(|(node, report)| {
+        let effects = report.as_ref()?.metrics.app_faults.get(id)?;
+        if let Some((result, count)) = effects.counts.first_key_value() {
+            let what = if matches!(fault, Fault::Connections { .. }) { "connection" } else { "packet" };
+            return Some(format!("{node}: {count} {what}{} {result}", if *count == 1 { "" } else { "s" }));
+        }
+        let added_s = effects.longest_wait_s - effects.shortest_wait_s.unwrap_or(LONGEST_USUAL_WAIT_S);
+        (added_s >= LEAST_ADDED_WAIT_S * share).then(|| {
+            format!("{node}: a call over the private network waited {:.0} ms", effects.longest_wait_s * 1e3)
+        })
+    })
+}
+
 /// A selected Machine has another state than before, fails its checks, or answers later or not at all.
 fn confirm_machine_fault(
     machine: &str,
@@ -396,5 +417,20 @@ mod tests {
         assert_eq!(confirm_slow_machine(id, 0.9, &before, &after(110, 1.1)), None, "as fast as before");
         let text = confirm_slow_machine(id, 0.9, &before, &after(110, 1.9)).unwrap();
         assert!(text.ends_with("within 90 ms on average"), "{text}");
+    }
+
+    #[test]
+    fn stopped_database_is_confirmed_by_the_wait_of_its_callers_and_not_by_its_distance() {
+        let seen = |id: &str, shortest: f64, longest: f64| {
+            let sample = |bound, value| {
+                format!("skein_app_fault_wait_seconds{{fault=\"f1\",bound=\"{bound}\"}} {value}\n")
+            };
+            let page = sample("shortest", shortest) + &sample("longest", longest);
+            let now = observation(2, |metrics| *metrics = NodeMetrics::read(&page), |_| {});
+            confirm_in_private_network(&"slow db 90%".parse().unwrap(), id, &now)
+        };
+        assert_eq!(seen("f1", 0.08, 0.25).unwrap(), "lhr-1: a call over the private network waited 250 ms");
+        assert_eq!(seen("f1", 0.24, 0.25), None);
+        assert_eq!(seen("f2", 0.08, 0.25), None);
     }
 }

@@ -12,6 +12,8 @@ pub(crate) struct NodeMetrics {
     /// Packets to other nodes that a link rule affected, by peer and effect, such as `dropped`.
     pub(crate) packets: BTreeMap<(String, String), u64>,
     pub(crate) machines: BTreeMap<MachineId, MachineTraffic>,
+    /// What faults have done in the private network, by their ids.
+    pub(crate) app_faults: BTreeMap<String, AppFaultEffects>,
     /// The node's wall clock, in seconds since 1970.
     pub(crate) clock_s: f64,
     /// The writes of the cluster store to the node's disk.
@@ -33,6 +35,16 @@ pub(crate) struct NodeMetrics {
     pub(crate) actor_restarts: BTreeMap<String, u64>,
     /// All samples, by the name of the metric and the values of its labels.
     pub(crate) series: BTreeMap<(String, Vec<String>), f64>,
+}
+
+/// What one fault has done in the private network.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub(crate) struct AppFaultEffects {
+    /// Packets and connections, by a result such as `dropped` or `reset`.
+    pub(crate) counts: BTreeMap<String, u64>,
+    /// The shortest time until a stopped Machine has answered another one; `None` if it has answered none.
+    pub(crate) shortest_wait_s: Option<f64>,
+    pub(crate) longest_wait_s: f64,
 }
 
 /// The traffic of one Machine since the start of its node.
@@ -75,6 +87,21 @@ impl NodeMetrics {
             match name {
                 "skein_link_packets" => {
                     metrics.packets.insert((label("peer"), label("result")), value as u64);
+                }
+                "skein_app_fault_effects" => {
+                    metrics
+                        .app_faults
+                        .entry(label("fault"))
+                        .or_default()
+                        .counts
+                        .insert(label("result"), value as u64);
+                }
+                "skein_app_fault_wait_seconds" => {
+                    let effects = metrics.app_faults.entry(label("fault")).or_default();
+                    match label("bound").as_str() {
+                        "shortest" => effects.shortest_wait_s = Some(value),
+                        _ => effects.longest_wait_s = value,
+                    }
                 }
                 "skein_actor_restarts" => {
                     metrics.actor_restarts.insert(label("kind"), value as u64);

@@ -93,10 +93,16 @@ pub enum TimelineEntryKind {
 }
 
 /// An injected fault.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Default, Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FaultRecord {
     /// The fault, as `skein chaos inject` takes it.
     pub text: String,
+    /// The same, with what a region, `leader` or `random` stood for; `None` if there is no difference.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub injected_as: Option<String>,
+    /// Why it could have no effect.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub warning: Option<String>,
     /// When it was injected.
     pub at_ms: u64,
     /// When it was healed or over; `None` if that did not happen during the run.

@@ -78,6 +78,7 @@ pub fn judge(record: &RunRecord) -> Verdicts {
 
 /// Checks that nodes and links confirm every fault.
 fn check_faults(record: &RunRecord) -> Vec<Finding> {
+    const UNUSED: &str = "nothing used what it breaks, or it was healed too early: let it last longer";
     let findings = record.faults.iter().map(|fault| {
         let expected = format!("{} at {}", fault.text, seconds(fault.at_ms));
         // `check_healings` reports the faults that could not be healed.
@@ -90,7 +91,7 @@ fn check_faults(record: &RunRecord) -> Vec<Finding> {
             (None, None) => Finding::failed(
                 expected,
                 "no node and no link saw an effect of it".into(),
-                vec!["nothing used what it breaks, or it was healed too early: let it last longer".into()],
+                vec![fault.warning.as_deref().unwrap_or(UNUSED).to_owned()],
             ),
         }
     });

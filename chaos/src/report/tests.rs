@@ -33,6 +33,8 @@ fn record() -> RunRecord {
         timeline: Vec::new(),
         faults: vec![FaultRecord {
             span: None,
+            injected_as: None,
+            warning: None,
             text: "kill iad-1".into(),
             at_ms: 500,
             healed_ms: Some(1_500),

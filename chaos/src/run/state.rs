@@ -14,7 +14,7 @@ use super::counts::MetricRises;
 use super::lost_nodes::LostNodes;
 use super::traffic::{Explained, FailureRef, Finished, TrafficLog, millis};
 use crate::confirm;
-use crate::fault::Fault;
+use crate::fault::{ActiveJson, Fault};
 use crate::observation::{Observation, changes, started_machines};
 use crate::record::{
     Agreement, Confirmation, FaultRecord, StartRecord, StepRecord, TimelineEntry, TimelineEntryKind, Traffic,
@@ -57,6 +57,8 @@ pub(super) struct RunState {
 /// A fault that can still be confirmed.
 #[derive(Debug)]
 struct InjectedFault {
+    /// Its id in the testbed, once that has accepted it.
+    id: Option<String>,
     fault: Fault,
     /// The last observation before its injection.
     before: Observation,
@@ -116,14 +118,17 @@ impl RunState {
         for text in changes(&before, &observation) {
             self.note(observation.at, TimelineEntryKind::Seen, text);
         }
+        self.add_new_nodes(&observation);
         let mut confirmed = Vec::new();
         for (index, active) in self.active.iter().chain(&self.over) {
             let Some(record) = self.faults.get_mut(*index).filter(|record| record.seen.is_none()) else {
                 continue;
             };
-            if let Some(text) =
-                confirm::confirm(&active.fault, &self.nodes, [&active.before, &before], &observation)
-            {
+            let seen = confirm::confirm(&active.fault, &self.nodes, [&active.before, &before], &observation)
+                .or_else(|| {
+                    confirm::confirm_in_private_network(&active.fault, active.id.as_ref()?, &observation)
+                });
+            if let Some(text) = seen {
                 record.seen =
                     Some(Confirmation { after_ms: at_ms.saturating_sub(record.at_ms), text: text.clone() });
                 confirmed.push(format!("confirmed: {text}"));
@@ -137,6 +142,17 @@ impl RunState {
         self.compare_views(&observation);
         self.last_observation = Some(observation);
         self.timeline[begin..].to_vec()
+    }
+
+    /// Notes the nodes that a step has added.
+    fn add_new_nodes(&mut self, observation: &Observation) {
+        for name in observation.nodes.keys() {
+            if self.nodes.iter().all(|node| node.name != *name)
+                && let Some(own) = observation.peer(name.as_str(), name.as_str())
+            {
+                self.nodes.push(NodeSpec { name: name.clone(), region: own.region });
+            }
+        }
     }
 
     /// Checks that others consider no more nodes dead than the scenario expects.
@@ -230,20 +246,35 @@ impl RunState {
         self.traffic.on_disturbance(at, text.clone());
         self.active.insert(
             index,
-            InjectedFault { fault: fault.clone(), before: self.last_observation.clone().unwrap_or_default() },
+            InjectedFault {
+                id: None,
+                fault: fault.clone(),
+                before: self.last_observation.clone().unwrap_or_default(),
+            },
         );
         let lasts = lasts.map(|lasts| format!(", for {}", seconds(millis(lasts)))).unwrap_or_default();
         let entry = self.note(at, TimelineEntryKind::Fault, format!("{text}{lasts}"));
-        self.faults.push(FaultRecord {
-            span: None,
-            text,
-            at_ms: millis(at),
-            healed_ms: None,
-            seen: None,
-            error: None,
-            healing_failed: false,
-        });
+        self.faults.push(FaultRecord { text, at_ms: millis(at), ..FaultRecord::default() });
         (index, entry)
+    }
+
+    /// Notes what the testbed has made of a fault.
+    pub(super) fn on_accepted(
+        &mut self,
+        index: usize,
+        at: Duration,
+        accepted: &ActiveJson,
+    ) -> Option<TimelineEntry> {
+        self.active.get_mut(&index)?.id = Some(accepted.id.clone());
+        let record = self.faults.get_mut(index)?;
+        record.span = accepted.span;
+        record.warning.clone_from(&accepted.warning);
+        record.injected_as = (accepted.text != record.text).then(|| accepted.text.clone());
+        let text = match &accepted.warning {
+            Some(warning) => format!("warning: `{}` may have no effect: {warning}", accepted.text),
+            None => format!("that is: {}", record.injected_as.as_ref()?),
+        };
+        Some(self.note(at, TimelineEntryKind::Seen, text))
     }
 
     /// Applies the answer to an injection, which has the node that a word such as `leader` stands for.

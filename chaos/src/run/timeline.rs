@@ -178,10 +178,8 @@ impl<'a> Timeline<'a> {
                     let healed = inject::heal(client, active.id.clone(), active.active.then_some(heals_at));
                     self.tasks.spawn(async move { Event::Healed(index, healed.await) });
                 }
-                if let (Ok(active), Some(record)) = (&result, state.faults.get_mut(index)) {
-                    record.span = active.span;
-                }
-                state.on_injected(index, at, result.map(|active| active.fault))
+                let accepted = result.as_ref().ok().and_then(|active| state.on_accepted(index, at, active));
+                state.on_injected(index, at, result.map(|active| active.fault)).or(accepted)
             }
             Event::Healed(index, result) => state.on_healed(index, at, result),
             Event::StepEnded(index, result) => state.on_step_ended(index, at, result),
