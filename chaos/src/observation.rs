@@ -188,8 +188,11 @@ pub(crate) fn changes(before: &Observation, now: &Observation) -> Vec<String> {
 pub(crate) fn started_machines(before: &Observation, now: &Observation) -> Vec<(MachineId, RegionCode)> {
     let old = before.machines();
     let started = now.machines().into_iter().filter(|(id, machine)| {
-        let was = old.get(id).map(|machine| machine.state);
-        machine.state == MachineState::Started && was.is_some_and(|was| was != MachineState::Started)
+        // A process can end and start again between two observations.
+        let is_new_run = |was: &&SeenMachineJson| {
+            was.state != MachineState::Started || was.changed_ms != machine.changed_ms
+        };
+        machine.state == MachineState::Started && old.get(id).is_some_and(is_new_run)
     });
     started.map(|(id, machine)| (id, machine.region)).collect()
 }

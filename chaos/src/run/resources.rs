@@ -79,10 +79,10 @@ fn parents() -> BTreeMap<u32, u32> {
         .collect()
 }
 
-/// The number of processes below `pid`, and itself.
+/// The number of children of `pid`, and itself. The processes further down are those of apps: a database may start one
+/// for each connection.
 fn count_processes(parents: &BTreeMap<u32, u32>, pid: u32) -> u32 {
-    let children = parents.iter().filter(|(_, parent)| **parent == pid).map(|(child, _)| *child);
-    1 + children.map(|child| count_processes(parents, child)).sum::<u32>()
+    1 + parents.values().filter(|parent| **parent == pid).count() as u32
 }
 
 #[cfg(test)]
@@ -90,9 +90,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn processes_below_a_node_are_counted() {
+    fn children_of_a_node_are_counted_without_the_processes_of_apps() {
         let parents = BTreeMap::from([(2, 1), (3, 2), (4, 3), (5, 1)]);
-        assert_eq!(count_processes(&parents, 2), 3);
+        assert_eq!(count_processes(&parents, 2), 2);
         assert!(super::parents().contains_key(&std::process::id()));
     }
 

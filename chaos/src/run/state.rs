@@ -173,9 +173,10 @@ impl RunState {
                 if !self.apps.iter().any(|app| app.as_str() == traffic.app) {
                     continue;
                 }
-                let old = old
-                    .and_then(|machines| machines.get(id))
-                    .map_or(traffic.answers.count, |old| old.answers.count);
+                // The metric of a Machine appears with its first answers.
+                let old = old.map_or(traffic.answers.count, |machines| {
+                    machines.get(id).map_or(0, |old| old.answers.count)
+                });
                 let count = traffic.answers.count;
                 let added = count.checked_sub(old).unwrap_or(count);
                 let seconds = self.answers.entry(traffic.region.clone()).or_default();

@@ -454,8 +454,8 @@ fn answers_are_counted_by_region_also_after_a_restart_of_the_node() {
         observed.state.on_observation(observation);
     }
     let record = observed.end();
-    assert_eq!(record.traffic.answers["lhr"], [0, 3, 2]);
-    assert_eq!(broken(&record), ["only Machines in iad answer: lhr 5"]);
+    assert_eq!(record.traffic.answers["lhr"], [100, 3, 2]);
+    assert_eq!(broken(&record), ["only Machines in iad answer: lhr 105"]);
 }
 
 #[test]
@@ -554,4 +554,14 @@ async fn repeated_write_breaks_a_promise_unless_the_scenario_allows_repetitions(
             checked_writes(&[("shop", "POST")], &[("shop", "a")], &["a", "a"], &expect).await;
         assert_eq!((writes.unwrap().repeated.len(), seen.len()), (1, broken_promises), "{seen:?}");
     }
+}
+
+#[test]
+fn restart_between_two_observations_counts_as_a_start() {
+    let mut observed = Observed::new("[expect]\nmachines_started = 0\n");
+    observed.request(100, None);
+    let mut restarted = healthy_cluster(250);
+    restarted.nodes.values_mut().flatten().for_each(|report| report.machines[0].changed_ms = 2);
+    observed.state.on_observation(restarted);
+    assert_eq!(broken(&observed.end()), ["at most 0 Machines are started: 1"]);
 }
