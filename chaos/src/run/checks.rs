@@ -5,11 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use skein_api_client::CallError;
-use skein_model::AppName;
 use skein_model::invariants::{Verdict, Violation};
+use skein_model::{AppName, MachineId};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
+use super::client::Endpoint;
 use super::resources::{self, NodeResources};
 use super::state::RunState;
 use super::target::Targets;
@@ -21,6 +22,8 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 /// How long resources may stay in use after the load. A burst of requests leaves idle connections to Machines, which a
 /// node closes after 4 s.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(15);
+/// How long an app may take after the load to list a write, for example from a queue or a replica.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(5);
 const RELEASE_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Compares the writes that each app executed with those that it acknowledged. Returns the sum of all apps, or `None`
@@ -30,6 +33,7 @@ pub(super) async fn check_writes(
     at: Duration,
     scenario: &Scenario,
     targets: &Targets,
+    began_ms: u64,
     explain: impl AsyncFn(String) -> Vec<String>,
 ) -> Option<Writes> {
     let writing = scenario.loads.iter().filter(|load| !load.is_idempotent());
@@ -42,9 +46,12 @@ pub(super) async fn check_writes(
         if !endpoint.keeps_writes && scenario.expect.repeated_requests.is_none() {
             continue;
         }
-        let executed = writes::fetch_executed(load, endpoint, &targets.machines[app], writes::TIMEOUT).await;
+        let acknowledged = state.traffic.acknowledged_by(app);
+        let executed = fetch_settled(load, endpoint, &targets.machines[app], &acknowledged).await;
         let mut executed = match executed {
-            Ok(executed) => executed,
+            // Each Machine of the sample app has a new list of its own.
+            Ok(executed) if endpoint.is_sample => executed,
+            Ok(executed) => writes::by_store(executed, &acknowledged, began_ms),
             Err(problem) => {
                 all_are_listed = false;
                 let seen = format!("not known, because {problem}");
@@ -52,7 +59,6 @@ pub(super) async fn check_writes(
                 continue;
             }
         };
-        let acknowledged = state.traffic.acknowledged_by(app);
         if scenario.loads.iter().any(|load| load.app == *app && load.is_repeatable_write()) {
             // The list also has the writes that may be repeated. Only acknowledged ids are known to belong to
             // writes that must not be.
@@ -75,7 +81,28 @@ pub(super) async fn check_writes(
         sum.executed += writes.executed;
         sum.repeated.extend(writes.repeated);
     }
-    sum.filter(|_| all_are_listed)
+    if all_are_listed { sum } else { None }
+}
+
+/// Asks for the executed writes until the acknowledged ones are among them, or [`SETTLE_TIMEOUT`] has passed.
+async fn fetch_settled(
+    load: &Load,
+    endpoint: &Endpoint,
+    machines: &[MachineId],
+    acknowledged: &BTreeSet<String>,
+) -> Result<writes::Executed, String> {
+    let deadline = Instant::now() + SETTLE_TIMEOUT;
+    loop {
+        let executed = writes::fetch_executed(load, endpoint, machines, writes::TIMEOUT).await?;
+        let listed: BTreeSet<&String> = executed.values().flatten().collect();
+        if endpoint.is_sample
+            || acknowledged.iter().all(|id| listed.contains(id))
+            || Instant::now() >= deadline
+        {
+            return Ok(executed);
+        }
+        tokio::time::sleep(SETTLE_TIMEOUT / 10).await;
+    }
 }
 
 /// Checks that the cluster store has all writes that the API acknowledged to `writer`.

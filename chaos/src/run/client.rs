@@ -218,6 +218,8 @@ impl Client {
         let response = self.send_once().await?;
         finished.request_id = header_text(&response, "fly-request-id");
         let status = response.status();
+        // A load may accept an error as an answer, which acknowledges no write.
+        finished.is_write &= status.as_u16() < 400;
         let code = header_text(&response, "skein-error");
         let body = read(response).await?;
         if self.is_sample && body.len() <= MAX_PARSED {

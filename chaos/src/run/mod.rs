@@ -74,7 +74,7 @@ pub async fn run(
     // The first observation, with which later ones are compared.
     state.on_observation(observe::observe_once(&client, &cluster.nodes, Instant::now()).await);
 
-    let context = Context { client, cluster, scenario, options, targets, began: Instant::now() };
+    let mut context = Context { client, cluster, scenario, options, targets, began: Instant::now() };
     let began_us = skein_events::now_us();
     let mut cluster_store_writer = JoinSet::new();
     cluster_store_writer.spawn(cluster_store::write(
@@ -88,11 +88,13 @@ pub async fn run(
 
     let at = context.began.elapsed();
     let counts = counts::results(&scenario.expect.counts, &state.metric_rises, &logs)?;
+    context.targets.update_machines(&context.client, &scenario.loads).await?;
     let explain = async |id: String| {
         let apis = explain::record_holders(cluster, Some(&id));
         explain::explanation(&context.client, apis, &id, context.options.time_text).await.lines
     };
-    let writes = checks::check_writes(&mut state, at, scenario, &context.targets, explain).await;
+    let writes =
+        checks::check_writes(&mut state, at, scenario, &context.targets, began_us / 1_000, explain).await;
     checks::check_cluster_store(&context, &mut state, at, cluster_store_writer).await?;
     checks::check_resources(&context, &mut state, at, &resources_before).await?;
     let client = context.client.clone();

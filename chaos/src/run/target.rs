@@ -31,6 +31,18 @@ pub(super) struct Targets {
 }
 
 impl Targets {
+    /// Lists the Machines of the apps that get writes again, since a step may have replaced them.
+    pub(super) async fn update_machines(&mut self, client: &Client, loads: &[Load]) -> Result<(), RunError> {
+        for load in loads.iter().filter(|load| !load.is_idempotent()) {
+            let Some(list) = client.with_timeout(TIMEOUT).machines(&load.app).optional().await? else {
+                continue;
+            };
+            let serving = list.machines.iter().filter(|machine| machine.config.tcp_service(80).is_some());
+            self.machines.insert(load.app.clone(), serving.map(|machine| machine.id).collect());
+        }
+        Ok(())
+    }
+
     /// The app that a load calls, if it is in the same private network as the app of the load.
     pub(super) fn reachable_callee<'l>(&self, load: &'l Load) -> Option<&'l AppName> {
         let called = &load.calls.as_ref()?.app;

@@ -525,7 +525,8 @@ async fn checked_writes(
     for (app, id) in acknowledged {
         state.on_request(acknowledged_write(app, id));
     }
-    let writes = check_writes(&mut state, at(9_000), &scenario, &targets, async |_: String| Vec::new()).await;
+    let writes =
+        check_writes(&mut state, at(9_000), &scenario, &targets, 0, async |_: String| Vec::new()).await;
     (writes, state.violations.into_iter().map(|violation| violation.seen).collect())
 }
 

@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use skein_model::MachineId;
 use skein_model::invariants::{Verdict, acknowledged_write_is_kept, executed_at_most_once};
+use skein_model::{MachineId, RequestId};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
@@ -68,6 +68,34 @@ async fn fetch_ids(client: &Client, deadline: Instant) -> Result<Vec<String>, Pr
     }
 }
 
+/// Reduces the lists of a user's app to what each of its stores has executed during the run, which began at `began_ms`.
+///
+/// Machines that share a database, or have replicas of one, list the same writes. Two lists are taken for one store if
+/// most of the shorter one is in the other. A write then counts as often as one Machine lists it.
+pub(super) fn by_store(executed: Executed, acknowledged: &BTreeSet<String>, began_ms: u64) -> Executed {
+    let is_of_run = |id: &String| {
+        acknowledged.contains(id)
+            || id.parse::<RequestId>().is_ok_and(|id| id.ulid.timestamp_ms() >= began_ms)
+    };
+    let mut stores: BTreeMap<MachineId, BTreeMap<String, usize>> = BTreeMap::new();
+    for (machine, ids) in executed {
+        let mut listed: BTreeMap<String, usize> = BTreeMap::new();
+        ids.into_iter().filter(is_of_run).for_each(|id| *listed.entry(id).or_default() += 1);
+        let is_same = |store: &BTreeMap<String, usize>| {
+            listed.keys().filter(|id| store.contains_key(*id)).count() * 2 > listed.len().min(store.len())
+        };
+        let same: Vec<_> = stores.extract_if(.., |_, store| is_same(store)).collect();
+        for (id, times) in same.into_iter().flat_map(|(_, store)| store) {
+            let most = listed.entry(id).or_default();
+            *most = times.max(*most);
+        }
+        stores.insert(machine, listed);
+    }
+    let list =
+        |store: BTreeMap<String, usize>| store.into_iter().flat_map(|(id, times)| vec![id; times]).collect();
+    stores.into_iter().map(|(machine, store)| (machine, list(store))).collect()
+}
+
 /// Sums up the writes, and returns a verdict on each with the id of its request. `acknowledged` has the ids of the
 /// writes that the app has confirmed.
 pub(super) fn compare(
@@ -126,5 +154,24 @@ mod tests {
             verdicts.into_iter().filter_map(|(_, verdict)| Some(verdict.err()?.seen)).collect();
         assert_eq!(seen.len(), 2, "{seen:?}");
         assert!(seen[0].contains("b was executed 2 times") && seen[1].contains("request d"), "{seen:?}");
+    }
+
+    /// Each letter of a list is a write, and `x` one of an earlier run.
+    fn repeated(lists: &[&str]) -> Vec<String> {
+        let ids = |list: &str| list.chars().map(String::from).collect::<Vec<_>>();
+        let executed = (1..).map(MachineId::from_bits).zip(lists.iter().map(|list| ids(list))).collect();
+        let acknowledged = ids("abcde").into_iter().collect();
+        compare(&acknowledged, &by_store(executed, &acknowledged, 0)).0.repeated
+    }
+
+    #[test]
+    fn writes_of_a_shared_database_or_an_earlier_run_are_no_repetitions() {
+        assert_eq!(repeated(&["xxabcde", "xxabcde", "xxab", ""]), [""; 0]);
+    }
+
+    #[test]
+    fn repetition_is_found_in_a_shared_database_and_across_separate_ones() {
+        assert_eq!(repeated(&["abbcde", "abbcde"]), ["b"]);
+        assert_eq!(repeated(&["abc", "cde"]), ["c"]);
     }
 }
