@@ -46,15 +46,16 @@ pub use lease::Lease;
 pub use parse::{FORMS, ParseFaultError};
 pub use place::{OUTSIDE, Place, UnknownPlace};
 pub use record::{
-    Agreement, Confirmation, ExampleTrace, Failure, FailureKind, FaultRecord, Outage, RunRecord, RunTraces,
-    Second, StartRecord, StepRecord, TimelineEntry, TimelineEntryKind, Traffic, ViolationRecord, Writes,
+    Agreement, Confirmation, ExampleTrace, Failure, FailureKind, FaultRecord, Finding, LoadRecord, Outage,
+    Outcome, RequestGroup, RunRecord, RunTraces, Second, StartRecord, StepRecord, TimelineEntry,
+    TimelineEntryKind, TracedRequest, Traffic, Verdicts, ViolationRecord, Writes,
 };
 pub use rules::rules;
 pub use run::{RunError, RunOptions, RunProgress, Runner, run};
 pub use scenario::{
     AppSpec, Builtin, CalledMachine, ClusterSpec, Command, Counted, Expect, ExpectedCount, Load,
-    MAX_FILE_BYTES, MissingRegions, SAMPLE_APP, Scenario, Step, TimedFault, WritesPlace, builtin, builtins,
-    fits, parse as parse_scenario,
+    MAX_FILE_BYTES, MissingRegions, Percentile, SAMPLE_APP, Scenario, Step, TimedFault, WritesPlace, builtin,
+    builtins, fits, parse as parse_scenario,
 };
 pub use units::duration;
-pub use verdict::{Finding, Outcome, Verdicts, judge};
+pub use verdict::judge;

@@ -1,13 +1,15 @@
 //! What was observed during a run. The verdicts and reports are made from this alone.
 
+mod finding;
+
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use skein_events::SpanRef;
 use skein_model::{AppName, MachineId, NodeName, RegionCode, TraceId};
 
+pub use self::finding::{Finding, Outcome, Verdicts};
 use crate::scenario::Expect;
-use crate::verdict::Verdicts;
 
 /// A finished run. All times are in milliseconds since its load began.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -30,6 +32,9 @@ pub struct RunRecord {
     pub steps: Vec<StepRecord>,
     /// The requests.
     pub traffic: Traffic,
+    /// The same for each load.
+    #[serde(default)]
+    pub loads: Vec<LoadRecord>,
     pub starts: Vec<StartRecord>,
     /// The nodes' views after each healing.
     pub agreements: Vec<Agreement>,
@@ -45,14 +50,40 @@ pub struct RunRecord {
     pub verdicts: Verdicts,
 }
 
+/// The requests of one load.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct LoadRecord {
+    pub name: String,
+    /// Whether its method changes data.
+    pub writes: bool,
+    pub expect: Expect,
+    pub traffic: Traffic,
+}
+
 /// The traces of a run.
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 pub struct RunTraces {
     /// The id of the scenario's own trace; `None` if the testbed did not take it.
     pub scenario: Option<TraceId>,
     /// Looked up only if an expectation has failed: a request that has failed, and the slowest one.
     pub failed: Option<ExampleTrace>,
     pub slowest: Option<ExampleTrace>,
+    /// The requests that show why expectations have failed, each with its trace if there is one.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub examples: Vec<TracedRequest>,
+}
+
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct TracedRequest {
+    pub request: Failure,
+    pub trace: Option<ExampleTrace>,
+}
+
+impl RunTraces {
+    pub(crate) fn of(&self, request: &Failure) -> Option<&TracedRequest> {
+        let unexplained = |request: &Failure| Failure { explanation: Vec::new(), ..request.clone() };
+        self.examples.iter().find(|example| unexplained(&example.request) == unexplained(request))
+    }
 }
 
 /// The trace of a request. A scenario's own cluster ends with the run, so the record has its text.
@@ -216,6 +247,28 @@ pub struct Traffic {
     pub failures: Vec<FailureKind>,
     /// How long requests failed after each disturbance.
     pub outages: Vec<Outage>,
+    /// The time for each of the expected `percentiles`, in milliseconds.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub percentiles_ms: Vec<f64>,
+    /// The slowest successful request.
+    #[serde(default)]
+    pub slowest: Option<Failure>,
+    /// The last request, if it has failed although it came after all disturbances.
+    #[serde(default)]
+    pub failing_at_end: Option<Failure>,
+    /// The requests by the status of their complete answer, or under `no answer`.
+    #[serde(default)]
+    pub statuses: BTreeMap<String, RequestGroup>,
+    /// The successful requests by the region of their Machine. It is looked up only for `served_from` of a load.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub regions: BTreeMap<String, RequestGroup>,
+}
+
+/// Requests that have something in common.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct RequestGroup {
+    pub count: u64,
+    pub first: Failure,
 }
 
 /// The requests of one second.
@@ -247,7 +300,7 @@ pub struct FailureKind {
     pub examples: Vec<Failure>,
 }
 
-/// A request that failed.
+/// A request that failed, or that breaks an expectation in another way.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Failure {
     /// When it was due.
@@ -266,7 +319,7 @@ pub struct Failure {
 }
 
 /// The failed requests after a disturbance, and before the next one.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Outage {
     /// The disturbance: a fault, its healing, or a command.
     pub after: String,
@@ -275,4 +328,6 @@ pub struct Outage {
     pub failed: u64,
     /// The time from the disturbance to the last of them.
     pub lasted_ms: u64,
+    #[serde(default)]
+    pub last: Option<Failure>,
 }

@@ -118,3 +118,12 @@ impl fmt::Display for Rate {
         }
     }
 }
+
+/// Milliseconds as seconds with one decimal, or as milliseconds below one second.
+pub(crate) fn seconds(ms: u64) -> String {
+    match ms {
+        0 => "0 s".into(),
+        1..1_000 => format!("{ms} ms"),
+        _ => format!("{:.1} s", ms as f64 / 1e3),
+    }
+}

@@ -1,59 +1,11 @@
 //! The two verdicts of a run: whether the faults happened, and whether the app survived them.
 
-use std::fmt::Write as _;
+mod requests;
 
-use serde::{Deserialize, Serialize};
-
-use crate::record::{ExampleTrace, RunTraces};
-use crate::record::{FailureKind, RunRecord, ViolationRecord};
+pub(crate) use self::requests::failure_lines;
+use crate::record::{Finding, RunRecord, Verdicts, ViolationRecord};
 use crate::scenario::ExpectedCount;
-
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct Verdicts {
-    /// Whether nodes and links confirm every fault, one finding for each.
-    pub happened: Vec<Finding>,
-    /// Whether the app and the cluster did what is expected, one finding for each expectation.
-    pub survived: Vec<Finding>,
-}
-
-/// The result of one check.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Finding {
-    /// What had to hold.
-    pub expected: String,
-    pub held: bool,
-    /// What was observed.
-    pub observed: String,
-    /// Further lines that lead to the cause. Empty if it held.
-    pub evidence: Vec<String>,
-    /// The trace of a request that shows the cause, if the expectation has not held.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub example: Option<ExampleTrace>,
-}
-
-/// The result of a run, from which the exit code follows.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Outcome {
-    /// All faults happened, and all expectations held.
-    Survived,
-    /// An expectation did not hold.
-    Failed,
-    /// All expectations held, and at least one fault was not confirmed.
-    NotConfirmed,
-}
-
-impl Verdicts {
-    /// The result of the run. A failure counts more than a fault without confirmation.
-    pub fn outcome(&self) -> Outcome {
-        let all_held = |findings: &[Finding]| findings.iter().all(|finding| finding.held);
-        match (all_held(&self.survived), all_held(&self.happened)) {
-            (false, _) => Outcome::Failed,
-            (true, false) => Outcome::NotConfirmed,
-            (true, true) => Outcome::Survived,
-        }
-    }
-}
+use crate::units::seconds;
 
 impl RunRecord {
     /// Adds that the effects of the run could not be undone afterwards, which fails the run.
@@ -73,7 +25,11 @@ impl RunRecord {
 
 /// Judges a run by what was recorded. The verdicts in `record` are ignored.
 pub fn judge(record: &RunRecord) -> Verdicts {
-    Verdicts { happened: check_faults(record), survived: check_expectations(record) }
+    Verdicts {
+        happened: check_faults(record),
+        survived: check_expectations(record),
+        not_checked: not_checked(record),
+    }
 }
 
 /// Checks that nodes and links confirm every fault.
@@ -100,13 +56,9 @@ fn check_faults(record: &RunRecord) -> Vec<Finding> {
 
 /// Checks everything that the scenario expects, and what always has to hold.
 fn check_expectations(record: &RunRecord) -> Vec<Finding> {
-    let mut findings = vec![check_answers(record)];
-    findings.extend(check_failures(record));
-    findings.extend(check_recovery(record));
-    findings.extend(check_latency(record));
+    let mut findings = requests::check(record);
     findings.extend(check_regions(record));
     findings.extend(check_starts(record));
-    findings.extend(check_codes(record));
     findings.extend(check_repetitions(record));
     findings.extend(
         record.expect.counts.iter().zip(&record.counts).map(|(limits, seen)| check_count(limits, *seen)),
@@ -115,104 +67,28 @@ fn check_expectations(record: &RunRecord) -> Vec<Finding> {
     findings.extend(check_healings(record));
     findings.extend(check_agreement(record));
     findings.extend(check_invariants(record));
-    let RunTraces { failed, slowest, .. } = &record.traces;
-    for finding in findings.iter_mut().filter(|finding| !finding.held && finding.example.is_none()) {
-        finding.example = failed.clone().or_else(|| slowest.clone());
-    }
     findings
 }
 
-/// A run without a single answer says nothing about faults.
-fn check_answers(record: &RunRecord) -> Finding {
-    let traffic = &record.traffic;
-    let expected = "requests are answered".to_owned();
-    if traffic.sent > traffic.failed {
-        return Finding::held(expected, format!("{} of {}", traffic.sent - traffic.failed, traffic.sent));
+/// What a reader might take for checked, and was not.
+fn not_checked(record: &RunRecord) -> Vec<String> {
+    let expectations = || record.loads.iter().map(|load| &load.expect).chain([&record.expect]);
+    let mut gaps = Vec::new();
+    let mut add = |what: &str, why: &str| gaps.push(format!("{what}: not checked; {why}"));
+    match &record.writes {
+        Some(writes) if writes.acknowledged + writes.executed > 0 => {}
+        Some(_) => add("writes", "the app has acknowledged and executed none"),
+        None if record.loads.iter().all(|load| !load.writes) => add("writes", "no load sends any"),
+        None if record.expect.repeated_requests.is_some() => add("writes", "the app does not list them"),
+        None => add("writes", "`repeated_requests` finds lost and repeated ones"),
     }
-    let observed = match traffic.sent {
-        0 => "no request was sent".into(),
-        sent => format!("none of {sent}"),
-    };
-    Finding::failed(expected, observed, Vec::new())
-}
-
-fn check_failures(record: &RunRecord) -> Vec<Finding> {
-    let expect = &record.expect;
-    let traffic = &record.traffic;
-    let share = if traffic.sent == 0 { 0.0 } else { traffic.failed as f64 * 100.0 / traffic.sent as f64 };
-    let observed = format!("{} of {} ({share:.2} %)", traffic.failed, traffic.sent);
-    let mut findings = Vec::new();
-    let mut check = |expected: String, held: bool| {
-        findings.push(match held {
-            true => Finding::held(expected, observed.clone()),
-            false => {
-                let evidence = traffic.failures.iter().flat_map(failure_lines).collect();
-                Finding::failed(expected, observed.clone(), evidence)
-            }
-        });
-    };
-    if let Some(most) = expect.failed_percent {
-        check(format!("at most {most} % of the requests fail"), share <= most);
+    if expectations().all(|expect| expect.p99.is_none() && expect.percentiles.is_empty()) {
+        add("latency", "no percentile is expected, such as `p99`");
     }
-    match (expect.failed_requests, expect.failed_percent) {
-        (Some(0), _) | (None, None) => check("no request fails".into(), traffic.failed == 0),
-        (Some(most), _) => check(format!("at most {most} requests fail"), traffic.failed <= most),
-        (None, Some(_)) => {}
+    if record.traffic.failed > 0 && expectations().all(|expect| expect.recovered_within.is_none()) {
+        add("time to recover", "`recovered_within` limits it");
     }
-    findings
-}
-
-/// What failed, and the explanation of an example.
-pub(crate) fn failure_lines(kind: &FailureKind) -> Vec<String> {
-    let FailureKind { problem, count, first_ms, last_ms, examples, .. } = kind;
-    let mut when = format!("at {}", seconds(*first_ms));
-    if last_ms > first_ms {
-        let _infallible = write!(when, " to {}", seconds(*last_ms));
-    }
-    let mut lines = vec![format!("{count} × {problem}, {when}")];
-    if let Some(example) = examples.iter().find(|example| !example.explanation.is_empty()) {
-        let id = example.request_id.as_ref().map(|id| format!(", {id}")).unwrap_or_default();
-        lines.push(format!(
-            "for example {} for {} from {} at {}{id}:",
-            example.request,
-            example.app,
-            example.from,
-            seconds(example.at_ms)
-        ));
-        lines.extend(example.explanation.iter().map(|line| format!("  {line}")));
-    }
-    lines
-}
-
-fn check_recovery(record: &RunRecord) -> Option<Finding> {
-    let limit = record.expect.recovered_within?.as_millis() as u64;
-    let expected = format!("requests succeed again {} after each change", seconds(limit));
-    let worst = record.traffic.outages.iter().max_by_key(|outage| outage.lasted_ms);
-    let observed = match worst {
-        None => "no request failed after a change".to_owned(),
-        Some(worst) => format!("the last failed {} after `{}`", seconds(worst.lasted_ms), worst.after),
-    };
-    let late = record.traffic.outages.iter().filter(|outage| outage.lasted_ms > limit);
-    let evidence: Vec<String> = late
-        .map(|outage| {
-            let failed = outage.failed;
-            let lasted = seconds(outage.lasted_ms);
-            format!("after `{}` at {}: {failed} failed, for {lasted}", outage.after, seconds(outage.at_ms))
-        })
-        .collect();
-    Some(Finding { expected, held: evidence.is_empty(), observed, evidence, example: None })
-}
-
-fn check_latency(record: &RunRecord) -> Option<Finding> {
-    let limit = record.expect.p99?.as_secs_f64() * 1e3;
-    let expected = format!("99 of 100 requests are answered within {limit} ms");
-    let observed = format!("within {:.0} ms", record.traffic.p99_ms);
-    if record.traffic.p99_ms <= limit {
-        return Some(Finding::held(expected, observed));
-    }
-    let slow = record.traffic.seconds.iter().enumerate().filter(|(_, second)| second.p99_ms > limit);
-    let evidence = slow.take(10).map(|(at, second)| format!("at {at} s: {:.0} ms", second.p99_ms)).collect();
-    Some(Finding { example: record.traces.slowest.clone(), ..Finding::failed(expected, observed, evidence) })
+    gaps
 }
 
 fn check_regions(record: &RunRecord) -> Option<Finding> {
@@ -227,7 +103,10 @@ fn check_regions(record: &RunRecord) -> Option<Finding> {
     let observed = observed.join(", ");
     let elsewhere = answers.iter().any(|(region, _)| !allowed.contains(&region.as_str()));
     let expected = format!("only Machines in {} answer", allowed.join(", "));
-    Some(Finding { expected, held: !elsewhere, observed, evidence: Vec::new(), example: None })
+    if answers.is_empty() {
+        return Some(Finding::new(expected, false, "no Machine has answered".into()));
+    }
+    Some(Finding::new(expected, !elsewhere, observed))
 }
 
 fn check_starts(record: &RunRecord) -> Option<Finding> {
@@ -241,24 +120,6 @@ fn check_starts(record: &RunRecord) -> Option<Finding> {
         format!("{} ({}) at {}", start.machine, start.region, seconds(start.at_ms))
     };
     Some(Finding::failed(expected, starts.len().to_string(), starts.iter().take(20).map(line).collect()))
-}
-
-fn check_codes(record: &RunRecord) -> Option<Finding> {
-    let allowed = record.expect.error_codes.as_ref()?;
-    let expected = match allowed.as_slice() {
-        [] => "no request fails with an error code".to_owned(),
-        codes => format!("requests fail only with {}", codes.join(", ")),
-    };
-    let is_other = |kind: &&FailureKind| kind.code.as_ref().is_none_or(|code| !allowed.contains(code));
-    let others: Vec<&FailureKind> = record.traffic.failures.iter().filter(is_other).collect();
-    if others.is_empty() {
-        let seen: Vec<&str> =
-            record.traffic.failures.iter().filter_map(|kind| kind.code.as_deref()).collect();
-        let observed = if seen.is_empty() { "no failures".into() } else { seen.join(", ") };
-        return Some(Finding::held(expected, observed));
-    }
-    let observed = others.iter().map(|kind| kind.problem.as_str()).collect::<Vec<_>>().join(", ");
-    Some(Finding::failed(expected, observed, others.into_iter().flat_map(failure_lines).collect()))
 }
 
 fn check_repetitions(record: &RunRecord) -> Option<Finding> {
@@ -292,13 +153,7 @@ fn check_count(limits: &ExpectedCount, seen: Option<u64>) -> Finding {
         let how = "`/metrics` of a node lists the names; a metric appears with its first value";
         return Finding::failed(expected, "no node has this metric".into(), vec![how.into()]);
     };
-    Finding {
-        expected,
-        held: (least..=most).contains(&seen),
-        observed: seen.to_string(),
-        evidence: Vec::new(),
-        example: None,
-    }
+    Finding::new(expected, (least..=most).contains(&seen), seen.to_string())
 }
 
 fn check_steps(record: &RunRecord) -> Vec<Finding> {
@@ -313,13 +168,7 @@ fn check_steps(record: &RunRecord) -> Vec<Finding> {
             (None, Some(ended)) => {
                 let took_ms = ended.saturating_sub(step.at_ms);
                 let held = step.within_ms.is_none_or(|limit| took_ms <= limit);
-                Finding {
-                    expected,
-                    held,
-                    observed: format!("after {}", seconds(took_ms)),
-                    evidence: Vec::new(),
-                    example: None,
-                }
+                Finding::new(expected, held, format!("after {}", seconds(took_ms)))
             }
             (None, None) => Finding::failed(expected, "it did not end before the run".into(), Vec::new()),
         }
@@ -366,23 +215,4 @@ fn check_invariants(record: &RunRecord) -> Vec<Finding> {
         Finding::failed(violation.invariant.clone(), violation.seen.clone(), evidence)
     });
     findings.collect()
-}
-
-impl Finding {
-    fn held(expected: String, observed: String) -> Self {
-        Self { expected, held: true, observed, evidence: Vec::new(), example: None }
-    }
-
-    fn failed(expected: String, observed: String, evidence: Vec<String>) -> Self {
-        Self { expected, held: false, observed, evidence, example: None }
-    }
-}
-
-/// Milliseconds as seconds with one decimal, or as milliseconds below one second.
-pub(crate) fn seconds(ms: u64) -> String {
-    match ms {
-        0 => "0 s".into(),
-        1..1_000 => format!("{ms} ms"),
-        _ => format!("{:.1} s", ms as f64 / 1e3),
-    }
 }

@@ -3,8 +3,9 @@
 use maud::{DOCTYPE, Markup, PreEscaped, html};
 
 use super::plot::{Axis, Series, Shape, lanes, plot};
-use crate::record::{FailureKind, RunRecord, TimelineEntry, TimelineEntryKind};
-use crate::verdict::{Finding, Outcome, failure_lines, seconds};
+use crate::record::{FailureKind, Finding, Outcome, RunRecord, TimelineEntry, TimelineEntryKind};
+use crate::units::seconds;
+use crate::verdict::failure_lines;
 
 const STYLE: &str = include_str!("style.css");
 
@@ -77,6 +78,7 @@ fn section(run: &RunRecord) -> Markup {
                     (findings("Did the faults happen?", &verdicts.happened, run))
                 }
                 (findings("Did the app survive?", &verdicts.survived, run))
+                @for gap in &verdicts.not_checked { p.facts { (gap) } }
             }
             (plots(run))
             @if !traffic.failures.is_empty() {
@@ -99,7 +101,7 @@ fn findings(question: &str, findings: &[Finding], run: &RunRecord) -> Markup {
     html! {
         h3 { (question) " " @if all_held { span.held { "Yes" } } @else { span.broken { "No" } } }
         ul {
-            @for Finding { expected, held, observed, evidence, example } in findings {
+            @for Finding { expected, held, observed, evidence, example, .. } in findings {
                 li.held[*held].broken[!*held] {
                     (expected) ": " strong { (observed) }
                     @if !evidence.is_empty() {

@@ -2,8 +2,7 @@
 
 use maud::{Markup, PreEscaped, html};
 
-use crate::record::RunRecord;
-use crate::verdict::Finding;
+use crate::record::{Finding, RunRecord};
 
 pub fn junit(runs: &[RunRecord]) -> String {
     let all = || runs.iter().flat_map(findings);
@@ -41,6 +40,7 @@ fn suite(run: &RunRecord) -> Markup {
                     }
                 }
             }
+            system-out { @for gap in &run.verdicts.not_checked { (gap) "\n" } }
         }
     }
 }

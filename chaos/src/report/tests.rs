@@ -43,6 +43,7 @@ fn record() -> RunRecord {
             healing_failed: false,
         }],
         steps: Vec::new(),
+        loads: Vec::new(),
         traffic: Traffic {
             sent: 20,
             failed: 2,

@@ -18,7 +18,7 @@ use tokio::time::Instant;
 
 use super::traffic::{Finished, Problem};
 use crate::scenario::Load;
-use crate::verdict::seconds;
+use crate::units::seconds;
 
 /// How often a client sends a request whose connection breaks, in all.
 const MAX_ATTEMPTS: u32 = 3;
@@ -173,6 +173,9 @@ impl Client {
         // The sample app stores writes only at this path.
         let is_stored = !self.is_sample || self.request.uri.path() == "/";
         Finished {
+            load: 0,
+            status: None,
+            machine: None,
             app: self.app.clone(),
             request: self.request.text.clone(),
             is_write: is_stored && !self.request.method.is_idempotent(),
@@ -222,6 +225,7 @@ impl Client {
         finished.is_write &= status.as_u16() < 400;
         let code = header_text(&response, "skein-error");
         let body = read(response).await?;
+        finished.status = Some(status.as_u16());
         if self.is_sample && body.len() <= MAX_PARSED {
             #[derive(Deserialize)]
             struct Answer {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use skein_api_client::{CallError, Client};
 use skein_api_types::ClusterJson;
-use skein_routing::explain::lines;
+use skein_routing::explain::{RequestRecord, lines};
 
 use super::traffic::Explained;
 
@@ -52,6 +52,11 @@ pub(super) async fn explanation(
         }
     }
     explained
+}
+
+/// The record of a request; `None` if its edge has lost it, or does not answer. Verdicts say how many they left out.
+pub(super) async fn record(client: &Client, id: &str) -> Option<RequestRecord> {
+    client.with_timeout(Duration::from_millis(WAIT_MS) * 2).explain(&id, WAIT_MS).await.ok()
 }
 
 /// The addresses at which the record of a request may be found. The id of a request ends with the region of its edge.

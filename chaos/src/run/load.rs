@@ -9,10 +9,10 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use super::RunError;
 use super::client::Client;
 use super::target::Targets;
 use super::traffic::Finished;
+use super::{RunError, explain};
 use crate::scenario::Load;
 
 /// The maximum number of requests of a load that wait for an answer. Further ones count as failed.
@@ -21,6 +21,8 @@ const MAX_WAITING: usize = 5_000;
 /// When the requests of a load are sent.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Schedule {
+    /// The index of the load.
+    pub(super) load: usize,
     pub(super) began: Instant,
     pub(super) rate: f64,
     pub(super) start: Duration,
@@ -48,14 +50,15 @@ pub(super) fn clients(loads: &[Load], targets: &Targets) -> Result<Vec<Vec<Arc<C
 }
 
 /// Sends the requests of a load, and returns when all have ended. Each is sent at a random moment of its own
-/// interval, by a random one of the clients.
+/// interval, by a random one of the clients. With `api`, the Machine of each answer is looked up.
 pub(super) async fn send_all(
     clients: Vec<Arc<Client>>,
     schedule: Schedule,
     mut random: Seed,
+    api: Option<skein_api_client::Client>,
     finished: mpsc::Sender<Finished>,
 ) {
-    let Schedule { began, rate, start, end } = schedule;
+    let Schedule { load, began, rate, start, end } = schedule;
     let mut waiting = JoinSet::new();
     for number in 0_u64.. {
         let due = start + Duration::from_secs_f64((number as f64 + random.fraction()) / rate);
@@ -64,14 +67,21 @@ pub(super) async fn send_all(
         while waiting.try_join_next().is_some() {}
         if waiting.len() >= MAX_WAITING {
             // The receiver no longer exists after the run was interrupted.
-            if finished.send(client.unsent(due, MAX_WAITING)).await.is_err() {
+            if finished.send(Finished { load, ..client.unsent(due, MAX_WAITING) }).await.is_err() {
                 return;
             }
             continue;
         }
         let client = Arc::clone(client);
         let finished = finished.clone();
-        waiting.spawn(async move { finished.send(client.send(due).await).await.is_ok() });
+        let api = api.clone();
+        waiting.spawn(async move {
+            let mut request = Finished { load, ..client.send(due).await };
+            if let (Some(api), Some(id), Ok(())) = (api, &request.request_id, &request.result) {
+                request.machine = explain::record(&api, id).await.and_then(|record| record.ended.machine);
+            }
+            finished.send(request).await.is_ok()
+        });
     }
     while waiting.join_next().await.is_some() {}
 }

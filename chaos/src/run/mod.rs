@@ -42,9 +42,9 @@ use self::context::Context;
 use self::state::RunState;
 use self::target::Targets;
 use self::traffic::millis;
-use crate::record::{RunRecord, Writes};
+use crate::record::{RunRecord, Verdicts, Writes};
 use crate::scenario::Scenario;
-use crate::verdict::{Verdicts, judge};
+use crate::verdict::judge;
 
 /// Runs a scenario on a cluster whose apps are ready. `display` gets what happens, as it happens.
 ///
@@ -98,8 +98,9 @@ pub async fn run(
     checks::check_cluster_store(&context, &mut state, at, cluster_store_writer).await?;
     checks::check_resources(&context, &mut state, at, &resources_before).await?;
     let client = context.client.clone();
+    let time_text = context.options.time_text;
     let mut record = record(context, state, writes, counts);
-    traces::complete(&client, &mut record, began_us).await;
+    traces::complete(&client, &mut record, began_us, time_text).await;
     Ok(record)
 }
 
@@ -109,7 +110,7 @@ fn state_before(cluster: &ClusterJson, scenario: &Scenario, targets: &Targets) -
     apps.sort_unstable();
     apps.dedup();
     let nodes = cluster.nodes.iter().map(|node| NodeSpec { name: node.name.clone(), region: node.region });
-    RunState::new(nodes.collect(), &scenario.expect, targets.hard_limits.clone(), apps)
+    RunState::new(nodes.collect(), scenario, targets.hard_limits.clone(), apps)
 }
 
 /// Sums up the observations, and judges them.
@@ -120,7 +121,7 @@ fn record(
     counts: Vec<Option<u64>>,
 ) -> RunRecord {
     let Context { cluster, scenario, options, .. } = context;
-    let traffic = state.end(scenario.duration);
+    let (traffic, loads) = state.end(scenario);
     let mut record = RunRecord {
         scenario: options.scenario,
         title: scenario.title.clone(),
@@ -134,6 +135,7 @@ fn record(
         faults: state.faults,
         steps: state.steps,
         traffic,
+        loads,
         starts: state.starts,
         agreements: state.agreements,
         writes,

@@ -7,7 +7,7 @@ use std::time::Duration;
 use skein_model::code::ErrorCode;
 use skein_model::invariants::{Verdict, Violation};
 use skein_model::machine::MachineState;
-use skein_model::{AppName, MachineId, NodeName, invariants};
+use skein_model::{AppName, MachineId, NodeName, RegionCode, invariants};
 use skein_testbed::{NodeSpec, TestbedError};
 
 use super::counts::MetricRises;
@@ -17,11 +17,11 @@ use crate::confirm;
 use crate::fault::{ActiveJson, Fault};
 use crate::observation::{Observation, changes, started_machines};
 use crate::record::{
-    Agreement, Confirmation, FaultRecord, StartRecord, StepRecord, TimelineEntry, TimelineEntryKind, Traffic,
-    ViolationRecord,
+    Agreement, Confirmation, FaultRecord, LoadRecord, StartRecord, StepRecord, TimelineEntry,
+    TimelineEntryKind, Traffic, ViolationRecord,
 };
-use crate::scenario::{Expect, Step};
-use crate::verdict::seconds;
+use crate::scenario::{Load, Scenario, Step};
+use crate::units::seconds;
 
 /// The observations of a run so far.
 #[derive(Debug)]
@@ -46,6 +46,9 @@ pub(super) struct RunState {
     last_difference: Option<String>,
     pub(super) metric_rises: MetricRises,
     pub(super) traffic: TrafficLog,
+    traffic_of_loads: Vec<TrafficLog>,
+    /// The region of each Machine that was seen.
+    regions: BTreeMap<MachineId, RegionCode>,
     pub(super) timeline: Vec<TimelineEntry>,
     pub(super) faults: Vec<FaultRecord>,
     pub(super) steps: Vec<StepRecord>,
@@ -67,14 +70,14 @@ struct InjectedFault {
 impl RunState {
     pub(super) fn new(
         nodes: Vec<NodeSpec>,
-        expect: &Expect,
+        scenario: &Scenario,
         hard_limits: BTreeMap<MachineId, Option<u32>>,
         apps: Vec<AppName>,
     ) -> Self {
         Self {
             nodes,
-            agree_within: expect.agree_within,
-            most_lost_nodes: expect.lost_nodes,
+            agree_within: scenario.expect.agree_within,
+            most_lost_nodes: scenario.expect.lost_nodes,
             lost_nodes: LostNodes::default(),
             hard_limits,
             apps,
@@ -87,6 +90,8 @@ impl RunState {
             last_difference: None,
             metric_rises: MetricRises::default(),
             traffic: TrafficLog::default(),
+            traffic_of_loads: scenario.loads.iter().map(|_| TrafficLog::default()).collect(),
+            regions: BTreeMap::new(),
             timeline: Vec::new(),
             faults: Vec::new(),
             steps: Vec::new(),
@@ -100,6 +105,7 @@ impl RunState {
     pub(super) fn on_observation(&mut self, observation: Observation) -> Vec<TimelineEntry> {
         let begin = self.timeline.len();
         let at_ms = millis(observation.at);
+        self.regions.extend(observation.machines().into_iter().map(|(id, machine)| (id, machine.region)));
         self.metric_rises.on_observation(&observation);
         let lost_nodes = self.lost_nodes.on_observation(&observation);
         let Some(before) = self.last_observation.take() else {
@@ -244,7 +250,7 @@ impl RunState {
         }
         let index = self.faults.len();
         let text = fault.to_string();
-        self.traffic.on_disturbance(at, text.clone());
+        self.on_disturbance(at, &text);
         self.active.insert(
             index,
             InjectedFault {
@@ -332,7 +338,7 @@ impl RunState {
         } else {
             format!("healed: {}", active.fault)
         };
-        self.traffic.on_disturbance(at, text.clone());
+        self.on_disturbance(at, &text);
         self.await_agreement(at);
         Some(self.note(at, TimelineEntryKind::Healed, text))
     }
@@ -359,7 +365,7 @@ impl RunState {
         let text = step.to_string();
         let fails_with = step.fails_with.clone();
         let within_ms = step.within.map(millis);
-        self.traffic.on_disturbance(at, text.clone());
+        self.on_disturbance(at, &text);
         let entry = self.note(at, TimelineEntryKind::Fault, text.clone());
         self.steps.push(StepRecord {
             text,
@@ -390,7 +396,7 @@ impl RunState {
                 (TimelineEntryKind::Broken, format!("{} was not refused as expected: {error}", record.text))
             }
         };
-        self.traffic.on_disturbance(at, text.clone());
+        self.on_disturbance(at, &text);
         Some(self.note(at, kind, text))
     }
 
@@ -406,7 +412,20 @@ impl RunState {
             );
             self.check(finished.due + finished.took, delivered);
         }
+        if let Some(of_load) = self.traffic_of_loads.get_mut(finished.load) {
+            if let Some(region) = finished.machine.and_then(|machine| self.regions.get(&machine)) {
+                of_load.on_served(&finished, *region);
+            }
+            // Only the sum keeps the ids of writes.
+            of_load.on_request(Finished { is_write: false, ..finished.clone() });
+        }
         self.traffic.on_request(finished)
+    }
+
+    fn on_disturbance(&mut self, at: Duration, text: &str) {
+        for traffic in self.traffic_of_loads.iter_mut().chain([&mut self.traffic]) {
+            traffic.on_disturbance(at, text.to_owned());
+        }
     }
 
     /// Applies the explanation of a failed request.
@@ -445,11 +464,26 @@ impl RunState {
         entry
     }
 
-    /// Ends the observation. Returns the summary of the requests. `length` is the duration of the load.
-    pub(super) fn end(&mut self, length: Duration) -> Traffic {
+    /// Ends the observation. Returns the summary of all requests, and that of each load.
+    pub(super) fn end(&mut self, scenario: &Scenario) -> (Traffic, Vec<LoadRecord>) {
         self.end_agreement(None);
-        let traffic = std::mem::take(&mut self.traffic).into_traffic(length);
-        Traffic { answers: std::mem::take(&mut self.answers), ..traffic }
+        let record = |(index, (load, traffic)): (usize, (&Load, TrafficLog))| LoadRecord {
+            name: load
+                .name
+                .clone()
+                .unwrap_or_else(|| format!("load {} ({} {})", index + 1, load.method, load.path)),
+            writes: !load.is_safe(),
+            expect: load.expect.clone(),
+            traffic: traffic.into_traffic(scenario.duration, &load.expect),
+        };
+        let loads: Vec<LoadRecord> =
+            scenario.loads.iter().zip(self.traffic_of_loads.drain(..)).enumerate().map(record).collect();
+        let traffic = Traffic {
+            answers: std::mem::take(&mut self.answers),
+            failing_at_end: loads.iter().find_map(|load| load.traffic.failing_at_end.clone()),
+            ..std::mem::take(&mut self.traffic).into_traffic(scenario.duration, &scenario.expect)
+        };
+        (traffic, loads)
     }
 }
 

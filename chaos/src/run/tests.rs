@@ -15,9 +15,9 @@ use super::target::Targets;
 use super::traffic::{Explained, Finished, Problem, TrafficLog};
 use crate::node_metrics::{DurationTotal, MachineTraffic, NodeMetrics};
 use crate::observation::{NodeReport, Observation};
-use crate::record::{RunRecord, Writes};
+use crate::record::{Outcome, RunRecord, Verdicts, Writes};
 use crate::scenario::{Counted, ExpectedCount, Scenario, parse};
-use crate::verdict::{Outcome, Verdicts, judge};
+use crate::verdict::judge;
 
 const NODES: &str = "iad,lhr,nrt";
 
@@ -105,7 +105,7 @@ impl Observed {
         let scenario = parse(&format!("title = \"A test\"\n{rest}")).unwrap();
         let limits = BTreeMap::from([(MachineId::from_bits(1), Some(10))]);
         let apps = vec!["hello".parse().unwrap()];
-        let mut state = RunState::new(scenario.cluster.nodes.clone(), &scenario.expect, limits, apps);
+        let mut state = RunState::new(scenario.cluster.nodes.clone(), &scenario, limits, apps);
         state.on_observation(healthy_cluster(0));
         Self { state, scenario }
     }
@@ -116,6 +116,9 @@ impl Observed {
         problem: Option<(&str, Option<&str>)>,
     ) -> Option<super::traffic::FailureRef> {
         self.state.on_request(Finished {
+            load: 0,
+            status: problem.map_or(Some(200), |(text, _)| text[..3].parse().ok()),
+            machine: None,
             app: "hello".parse().unwrap(),
             request: "GET /".into(),
             is_write: false,
@@ -141,7 +144,7 @@ impl Observed {
     }
 
     fn end(mut self) -> RunRecord {
-        let traffic = self.state.end(self.scenario.duration);
+        let (traffic, loads) = self.state.end(&self.scenario);
         let count = |expected: &ExpectedCount| match &expected.counted {
             Counted::Metric(name) => self.state.metric_rises.of(name),
             Counted::Log(_) => Some(0),
@@ -160,6 +163,7 @@ impl Observed {
             faults: self.state.faults,
             steps: self.state.steps,
             traffic,
+            loads,
             starts: self.state.starts,
             agreements: self.state.agreements,
             writes: None,
@@ -327,7 +331,10 @@ fn expected_failures_are_within_their_limits() {
     observed.request(1_000, None);
     observed.request(1_100, Some(("503 PR04 from the proxy", Some("PR04"))));
     let record = observed.end();
-    assert_eq!(broken(&record), ["99 of 100 requests are answered within 5 ms: within 10 ms"]);
+    assert_eq!(
+        broken(&record),
+        ["99 of 100 requests are answered within 5 ms: within 10 ms, without the 1 of 2 that failed"]
+    );
     let mut observed = Observed::new(expect);
     observed.request(1_100, Some(("500 from the app", None)));
     let broken = broken(&observed.end());
@@ -470,6 +477,9 @@ fn second_without_requests_is_part_of_the_result() {
 /// A POST that the app has confirmed.
 fn acknowledged_write(app: &str, id: &str) -> Finished {
     Finished {
+        load: 0,
+        status: Some(200),
+        machine: None,
         app: app.parse().unwrap(),
         request: "POST /".into(),
         is_write: true,
@@ -565,4 +575,64 @@ fn restart_between_two_observations_counts_as_a_start() {
     restarted.nodes.values_mut().flatten().for_each(|report| report.machines[0].changed_ms = 2);
     observed.state.on_observation(restarted);
     assert_eq!(broken(&observed.end()), ["at most 0 Machines are started: 1"]);
+}
+
+/// A request of the load with this index that ends with `status`.
+fn answered(load: usize, due_ms: u64, took_ms: u64, status: u16) -> Finished {
+    let result = if status < 400 {
+        Ok(())
+    } else {
+        Err(Problem { text: format!("{status} from the app"), code: None })
+    };
+    Finished {
+        load,
+        due: at(due_ms),
+        took: at(took_ms),
+        status: Some(status),
+        result,
+        ..acknowledged_write("hello", "a")
+    }
+}
+
+fn judged(scenario: &str, requests: impl IntoIterator<Item = Finished>) -> RunRecord {
+    let mut observed = Observed::new(scenario);
+    requests.into_iter().for_each(|request| drop(observed.state.on_request(request)));
+    observed.end()
+}
+
+#[test]
+fn failures_that_one_load_allows_are_not_allowed_for_another() {
+    let loads =
+        "[[load]]\nrate = '1/s'\nexpect.statuses = [200, '5XX']\n[[load]]\nname = 'cart'\nrate = '1/s'\n";
+    assert_eq!(broken(&judged(loads, [answered(0, 0, 5, 503), answered(1, 0, 5, 200)])), [""; 0]);
+    assert_eq!(
+        broken(&judged(loads, [answered(0, 0, 5, 200), answered(0, 0, 5, 404), answered(1, 0, 5, 503)])),
+        [
+            "load 1 (GET /): each request is answered with 200, 5xx: 1 × 200, 1 × 404",
+            "cart: no request fails: 1 of 1 (100.00 %)"
+        ]
+    );
+}
+
+#[test]
+fn each_failed_expectation_names_a_request_that_breaks_it() {
+    let scenario = "[[load]]\nrate = '1/s'\nexpect = { p50 = '20ms', p99.9 = '50ms', served_from = ['iad'] }\n\
+                    [expect]\nrecovered_within = '2s'\n[[expect.count]]\nlog = 'a'\nat_least = 1\n";
+    let from_london = Finished { machine: Some(MachineId::from_bits(2)), ..answered(0, 200, 5, 200) };
+    let failures = [answered(0, 1_000, 900, 500), answered(0, 4_000, 5, 500)];
+    let requests = [answered(0, 100, 5, 200), from_london, answered(0, 6_000, 80, 200)];
+    let record = judged(scenario, failures.into_iter().chain(requests));
+    let failed = record.verdicts.survived.iter().filter(|finding| !finding.held);
+    let times: Vec<Option<u64>> = failed.map(|finding| Some(finding.request.as_ref()?.at_ms)).collect();
+    assert_eq!(times, [Some(1_000), Some(4_000), Some(6_000), Some(200), None], "{:#?}", broken(&record));
+}
+
+#[test]
+fn latency_and_recovery_do_not_hold_for_lack_of_evidence() {
+    let scenario = "[expect]\nfailed_percent = 100\np99 = '1s'\nrecovered_within = '1m'\n";
+    let record = judged(scenario, [answered(0, 9_000, 5, 500)]);
+    let broken = broken(&record);
+    assert!(broken[1].ends_with("they still failed when the load ended"), "{broken:?}");
+    assert!(broken[2].ends_with("none of 1 succeeded"), "{broken:?}");
+    assert_eq!(record.verdicts.not_checked, ["writes: not checked; no load sends any"]);
 }

@@ -95,9 +95,11 @@ fn start_load(
     let mut tasks = JoinSet::new();
     for (index, (load, clients)) in context.scenario.loads.iter().zip(clients).enumerate() {
         let end = load.end.unwrap_or(context.scenario.duration);
-        let schedule = Schedule { began: context.began, rate: load.rate, start: load.start, end };
+        let schedule =
+            Schedule { load: index, began: context.began, rate: load.rate, start: load.start, end };
         let random = Seed::new(context.options.seed).child(&format!("load {index}"));
-        tasks.spawn(load::send_all(clients, schedule, random, sender.clone()));
+        let api = (!load.expect.served_from.is_empty()).then(|| context.client.clone());
+        tasks.spawn(load::send_all(clients, schedule, random, api, sender.clone()));
     }
     (tasks, finished)
 }

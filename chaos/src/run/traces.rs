@@ -6,8 +6,9 @@ use skein_api_types::trace::{TraceFilter, TraceSummary};
 use skein_events::{Event, EventKind, SpanRef};
 use skein_model::event::{Link, TraceKind};
 
-use crate::record::{ExampleTrace, RunRecord};
-use crate::verdict::{Outcome, judge};
+use super::explain;
+use crate::record::{ExampleTrace, Failure, Outcome, RunRecord, TracedRequest};
+use crate::verdict::judge;
 
 /// How long to wait for the spans of an example, in milliseconds.
 const WAIT_MS: u64 = 3_000;
@@ -18,9 +19,14 @@ const MAX_SEARCHED: usize = 10_000;
 
 /// `began_us` is the beginning of the load. A testbed of an earlier version has no routes for this, and the verdicts
 /// hold without traces.
-pub(super) async fn complete(client: &Client, record: &mut RunRecord, began_us: u64) {
+pub(super) async fn complete(
+    client: &Client,
+    record: &mut RunRecord,
+    began_us: u64,
+    time_text: fn(u64) -> String,
+) {
     if record.verdicts.outcome() == Outcome::Failed {
-        if let Err(error) = add_examples(client, record, began_us).await {
+        if let Err(error) = add_examples(client, record, began_us, time_text).await {
             tracing::warn!(%error, "the report has no example of a trace");
         }
         record.verdicts = judge(record);
@@ -33,32 +39,62 @@ pub(super) async fn complete(client: &Client, record: &mut RunRecord, began_us: 
     }
 }
 
-async fn add_examples(client: &Client, record: &mut RunRecord, began_us: u64) -> Result<(), CallError> {
-    let examples =
-        record.traffic.failures.iter().filter_map(|kind| kind.examples.first()?.request_id.clone());
-    for id in examples.take(2).collect::<Vec<_>>() {
-        if record.traces.failed.is_none() {
-            record.traces.failed = example(client, &id).await?;
-        }
-    }
+/// Looks up the requests that the findings name.
+async fn add_examples(
+    client: &Client,
+    record: &mut RunRecord,
+    began_us: u64,
+    time_text: fn(u64) -> String,
+) -> Result<(), CallError> {
     let filter = TraceFilter {
         kind: Some(TraceKind::Request.as_str().to_owned()),
         limit: Some(MAX_SEARCHED),
         ..TraceFilter::default()
     };
-    let mut requests: Vec<TraceSummary> = client.traces(&filter).await?;
-    requests.retain(|trace| trace.start_unix_ns / 1_000 >= began_us);
-    // A client that has given up knows no id.
-    if record.traces.failed.is_none()
-        && let Some(failed) =
-            requests.iter().filter(|trace| trace.failed).max_by_key(|trace| trace.causes.len())
-    {
-        record.traces.failed = example(client, &failed.trace_id).await?;
+    let traced: Vec<TraceSummary> = client.traces(&filter).await?;
+    let RunRecord { traffic, verdicts, traces, .. } = record;
+    let failed = traffic.failures.iter().find_map(|kind| kind.examples.first());
+    let named = verdicts.survived.iter().filter_map(|finding| finding.request.as_ref());
+    for request in named.chain(failed).chain(&traffic.slowest) {
+        if traces.of(request).is_some() {
+            continue;
+        }
+        let mut request = request.clone();
+        let mut trace = None;
+        if let Some(id) = request.request_id.clone().or_else(|| find_unanswered(&request, &traced, began_us))
+        {
+            trace = example(client, &id).await?;
+            if let Some(explained) = explain::record(client, &id).await {
+                request.explanation =
+                    skein_routing::explain::lines(&explained, &time_text(explained.begun_ms));
+            }
+        }
+        traces.examples.push(TracedRequest { request, trace });
     }
-    if let Some(slowest) = requests.iter().max_by_key(|trace| trace.duration_ns) {
-        record.traces.slowest = example(client, &slowest.trace_id).await?;
-    }
+    traces.failed = failed.and_then(|request| traces.of(request)?.trace.clone());
+    traces.slowest = traffic.slowest.as_ref().and_then(|request| traces.of(request)?.trace.clone());
     Ok(())
+}
+
+/// The id of the trace of a request whose client got no answer, and so no id. That trace has the same target, began and
+/// ended at the same times, and shows no success.
+fn find_unanswered(request: &Failure, traced: &[TraceSummary], began_us: u64) -> Option<String> {
+    const TOLERANCE_US: u64 = 250_000;
+    let target = request.request.split('?').next().unwrap_or_default();
+    let offset_us =
+        |trace: &TraceSummary| (trace.start_unix_ns / 1_000).abs_diff(began_us + request.at_ms * 1_000);
+    let is_alike = |trace: &&TraceSummary| {
+        let Some(status) =
+            trace.title.strip_prefix(target).filter(|rest| rest.is_empty() || rest.starts_with(' '))
+        else {
+            return false;
+        };
+        trace.app.as_deref() == Some(request.app.as_str())
+            && (trace.failed || !status.trim_start().starts_with(['2', '3']))
+            && offset_us(trace) < TOLERANCE_US
+            && (trace.duration_ns / 1_000).abs_diff((request.took_ms * 1e3) as u64) < TOLERANCE_US
+    };
+    traced.iter().filter(is_alike).min_by_key(|trace| offset_us(trace)).map(|trace| trace.trace_id.clone())
 }
 
 async fn example(client: &Client, id: &str) -> Result<Option<ExampleTrace>, CallError> {

@@ -4,9 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use hdrhistogram::Histogram;
-use skein_model::{AppName, RegionCode};
+use skein_model::{AppName, MachineId, RegionCode};
 
-use crate::record::{Failure, FailureKind, Outage, Second, Traffic};
+use crate::record::{Failure, FailureKind, Outage, RequestGroup, Second, Traffic};
+use crate::scenario::Expect;
 
 /// The maximum number of requests of one kind of failure that are explained.
 const MAX_EXAMPLES: usize = 3;
@@ -18,6 +19,12 @@ const MAX_WRITES: usize = 200_000;
 /// A request whose client has an answer, or has given up.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct Finished {
+    /// The index of its load.
+    pub(super) load: usize,
+    /// The status of the answer, if that was complete.
+    pub(super) status: Option<u16>,
+    /// The Machine that answered, if it was looked up.
+    pub(super) machine: Option<MachineId>,
     pub(super) app: AppName,
     /// The method and the path.
     pub(super) request: String,
@@ -35,6 +42,24 @@ pub(super) struct Finished {
     /// The app that answered, as the sample app reports it.
     pub(super) answering_app: Option<String>,
     pub(super) result: Result<(), Problem>,
+}
+
+impl Finished {
+    fn as_example(&self) -> Failure {
+        Failure {
+            at_ms: millis(self.due),
+            took_ms: self.took.as_micros() as f64 / 1e3,
+            from: self.from,
+            app: self.app.clone(),
+            request: self.request.clone(),
+            request_id: self.request_id.clone(),
+            explanation: Vec::new(),
+        }
+    }
+
+    fn add_to(&self, groups: &mut BTreeMap<String, RequestGroup>, key: String) {
+        groups.entry(key).or_insert_with(|| RequestGroup { count: 0, first: self.as_example() }).count += 1;
+    }
 }
 
 /// What the client of a failed request saw.
@@ -106,6 +131,11 @@ pub(super) struct TrafficLog {
     recent: SecondLog,
     kinds: Vec<FailureKind>,
     outages: Vec<Outage>,
+    slowest: Option<Finished>,
+    /// The request that was due last.
+    last: Option<Finished>,
+    statuses: BTreeMap<String, RequestGroup>,
+    regions: BTreeMap<String, RequestGroup>,
     /// The writes that succeeded: the app and the id of each.
     acknowledged: BTreeSet<(AppName, String)>,
 }
@@ -113,7 +143,12 @@ pub(super) struct TrafficLog {
 impl TrafficLog {
     /// Begins a new outage, which ends with the last request that fails before the next disturbance.
     pub(super) fn on_disturbance(&mut self, at: Duration, after: String) {
-        self.outages.push(Outage { after, at_ms: millis(at), failed: 0, lasted_ms: 0 });
+        self.outages.push(Outage { after, at_ms: millis(at), failed: 0, lasted_ms: 0, last: None });
+    }
+
+    /// Notes the region in which a request was answered.
+    pub(super) fn on_served(&mut self, finished: &Finished, region: RegionCode) {
+        finished.add_to(&mut self.regions, region.to_string());
     }
 
     /// Adds a request. Returns a reference if it failed and should be explained.
@@ -123,6 +158,13 @@ impl TrafficLog {
         let index = finished.due.as_secs() as usize;
         if self.by_due.len() <= index {
             self.by_due.resize_with(index + 1, SecondLog::default);
+        }
+        finished.add_to(
+            &mut self.statuses,
+            finished.status.map_or("no answer".into(), |status| status.to_string()),
+        );
+        if self.last.as_ref().is_none_or(|last| last.due <= finished.due) {
+            self.last = Some(finished.clone());
         }
         let has_failed = finished.result.is_err();
         for second in [&mut self.by_due[index], &mut self.recent] {
@@ -134,6 +176,9 @@ impl TrafficLog {
         }
         let Err(problem) = finished.result.clone() else {
             self.latencies.add(finished.took);
+            if self.slowest.as_ref().is_none_or(|slowest| slowest.took < finished.took) {
+                self.slowest = Some(finished.clone());
+            }
             if finished.is_write && self.acknowledged.len() < MAX_WRITES {
                 self.acknowledged.extend(finished.request_id.map(|id| (finished.app, id)));
             }
@@ -157,12 +202,21 @@ impl TrafficLog {
             None => {
                 self.outages.insert(
                     0,
-                    Outage { after: "the start of the load".into(), at_ms: 0, failed: 0, lasted_ms: 0 },
+                    Outage {
+                        after: "the start of the load".into(),
+                        at_ms: 0,
+                        failed: 0,
+                        lasted_ms: 0,
+                        last: None,
+                    },
                 );
                 &mut self.outages[0]
             }
         };
         outage.failed += 1;
+        if outage.last.as_ref().is_none_or(|last| last.at_ms < due) {
+            outage.last = Some(finished.as_example());
+        }
         outage.lasted_ms = outage.lasted_ms.max(due.saturating_sub(outage.at_ms));
     }
 
@@ -194,17 +248,8 @@ impl TrafficLog {
         if example >= MAX_EXAMPLES {
             return None;
         }
-        let Finished { app, request, from, took, request_id, .. } = finished;
-        failures.examples.push(Failure {
-            at_ms,
-            took_ms: took.as_secs_f64() * 1e3,
-            from,
-            app,
-            request,
-            request_id: request_id.clone(),
-            explanation: Vec::new(),
-        });
-        Some(FailureRef { kind, example, request_id, code })
+        failures.examples.push(finished.as_example());
+        Some(FailureRef { kind, example, request_id: finished.request_id, code })
     }
 
     pub(super) fn on_explained(&mut self, request: &FailureRef, lines: Vec<String>) {
@@ -225,10 +270,14 @@ impl TrafficLog {
     }
 
     /// The result. `length` is the duration of the load.
-    pub(super) fn into_traffic(mut self, length: Duration) -> Traffic {
+    pub(super) fn into_traffic(mut self, length: Duration, expect: &Expect) -> Traffic {
         // A second without requests belongs to the result.
         self.by_due.resize_with(self.by_due.len().max(length.as_secs() as usize), SecondLog::default);
         self.kinds.sort_by_key(|kind| std::cmp::Reverse(kind.count));
+        let calm_since_ms = self.outages.last().map_or(0, |outage| outage.at_ms);
+        let failing_at_end =
+            self.last.filter(|last| last.result.is_err() && millis(last.due) >= calm_since_ms);
+        let shares = expect.percentiles.iter().map(|percentile| percentile.percent / 100.0);
         self.outages.retain(|outage| outage.failed > 0);
         Traffic {
             sent: self.sent,
@@ -241,6 +290,11 @@ impl TrafficLog {
             answers: BTreeMap::new(),
             failures: self.kinds,
             outages: self.outages,
+            percentiles_ms: shares.map(|share| self.latencies.quantile_ms(share)).collect(),
+            slowest: self.slowest.as_ref().map(Finished::as_example),
+            failing_at_end: failing_at_end.as_ref().map(Finished::as_example),
+            statuses: self.statuses,
+            regions: self.regions,
         }
     }
 }
@@ -268,6 +322,9 @@ mod tests {
     #[test]
     fn request_that_a_fault_meets_in_flight_does_not_prolong_the_outage_before() {
         let request = |due_ms, took_ms, result| Finished {
+            load: 0,
+            machine: None,
+            status: None,
             app: "shop".parse().unwrap(),
             request: "GET /".into(),
             is_write: false,

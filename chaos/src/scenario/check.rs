@@ -57,6 +57,10 @@ pub(super) fn report_contradictions(report: &mut Report<'_>, parts: &Parts, dura
             let problem = format!("{region} is not a region of this cluster, which has {}", regions());
             report.error(span.clone(), "load.from", problem);
         }
+        for region in load.expect.served_from.iter().filter(|region| !is_region(region)) {
+            let problem = format!("{region} is not a region of this cluster, which has {}", regions());
+            report.error(span.clone(), "load.expect.served_from", problem);
+        }
         let last = load.end.unwrap_or(duration);
         if load.start >= last {
             report.error(

@@ -5,6 +5,7 @@
 
 mod check;
 mod count;
+mod expect;
 mod library;
 mod parse;
 mod step;
@@ -14,11 +15,11 @@ mod value;
 
 pub use check::{MissingRegions, fits};
 pub use count::{Counted, ExpectedCount};
+pub use expect::{Expect, Percentile};
 pub use library::{Builtin, builtin, builtins};
 pub use parse::{MAX_FILE_BYTES, parse};
 pub use types::{
-    AppSpec, CalledMachine, ClusterSpec, Command, Expect, Load, SAMPLE_APP, Scenario, Step, TimedFault,
-    WritesPlace,
+    AppSpec, CalledMachine, ClusterSpec, Command, Load, SAMPLE_APP, Scenario, Step, TimedFault, WritesPlace,
 };
 
 #[cfg(test)]

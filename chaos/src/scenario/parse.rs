@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use fly_toml::Diagnostic;
 use fly_toml::fields::{Item, Node, Report};
-use skein_model::code::ErrorCode;
 use skein_model::region::Regions;
 use skein_model::{AppName, RegionCode};
 use skein_testbed::NodeSpec;
@@ -13,7 +12,7 @@ use skein_testbed::NodeSpec;
 use super::check::Parts;
 use super::table::Table;
 use super::{
-    AppSpec, CalledMachine, ClusterSpec, Expect, Load, SAMPLE_APP, Scenario, TimedFault, check, count, step,
+    AppSpec, CalledMachine, ClusterSpec, Expect, Load, SAMPLE_APP, Scenario, TimedFault, check, expect, step,
     value,
 };
 use crate::fault::Fault;
@@ -28,8 +27,6 @@ const DEFAULT_RATE: f64 = 50.0;
 const AFTER_LAST_FAULT: Duration = Duration::from_secs(5);
 /// The duration of a scenario without faults and commands.
 const DURATION_WITHOUT_FAULTS: Duration = Duration::from_secs(10);
-/// The default of [`Expect::agree_within`].
-const AGREE_WITHIN: Duration = Duration::from_secs(3);
 /// The default time that a client waits for an answer.
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// The default of [`Load::connections`].
@@ -90,8 +87,8 @@ fn read(fields: &mut Table<'_, '_>) -> Option<Scenario> {
     let duration = fields.optional("duration", value::positive_duration);
     let duration = duration.map(|duration| (duration, fields.span_of("duration")));
     let expect_span = fields.span_of("expect");
-    let expect = fields.table("expect", expect);
-    let expect = expect.unwrap_or_else(|| Expect { agree_within: AGREE_WITHIN, ..Expect::default() });
+    let expect = fields.table("expect", expect::of_scenario);
+    let expect = expect.unwrap_or_else(|| Expect { agree_within: expect::AGREE_WITHIN, ..Expect::default() });
 
     let mut parts =
         Parts { nodes: cluster.nodes.clone(), loads, faults, steps, expect, expect_span, duration };
@@ -199,6 +196,8 @@ fn sample_config(soft: Option<u32>, hard: Option<u32>, autostop: Option<&str>) -
 fn default_load(app: &AppName, rate: f64, from: &[RegionCode]) -> Load {
     Load {
         app: app.clone(),
+        name: None,
+        expect: Expect::default(),
         rate,
         from: from.to_vec(),
         method: "GET".into(),
@@ -266,8 +265,12 @@ fn load(fields: &mut Table<'_, '_>, only_app: Option<&AppName>, regions: &[Regio
     let timeout = fields.optional("timeout", value::positive_duration);
     let start = fields.optional("start", value::duration);
     let end = fields.optional("end", value::positive_duration);
+    let name = fields.optional("name", value::sentence);
+    let expect = fields.table("expect", expect::of_requests).unwrap_or_default();
     let default = default_load(&app?, rate?, regions);
     Some(Load {
+        name,
+        expect,
         from: from.unwrap_or(default.from),
         method: method.unwrap_or(default.method),
         path: path.unwrap_or(default.path),
@@ -306,37 +309,4 @@ fn fault(fields: &mut Table<'_, '_>) -> Option<TimedFault> {
         (false, Some(_)) | (true, None) => {}
     }
     Some(TimedFault { at, lasts, fault })
-}
-
-fn expect(fields: &mut Table<'_, '_>) -> Expect {
-    let failed_requests = fields.optional("failed_requests", value::count);
-    let failed_percent = fields.optional("failed_percent", value::percent);
-    let recovered_within = fields.optional("recovered_within", value::duration);
-    let p99 = fields.optional("p99", value::positive_duration);
-    let repeated_requests = fields.optional("repeated_requests", value::count);
-    let served_from = fields.optional("served_from", |value| value::list(value, value::region));
-    let machines_started =
-        fields.optional("machines_started", |value| value::count_between(value, 0, u32::MAX));
-    let lost_nodes = fields.optional("lost_nodes", |value| value::count_between(value, 0, u32::MAX));
-    let error_codes = fields.optional("error_codes", |value| {
-        value::list(value, |value| {
-            let codes: Vec<&str> = ErrorCode::ALL.iter().map(|code| code.as_str()).collect();
-            value::one_of(value, &codes)
-        })
-    });
-    let agree_within = fields.optional("agree_within", value::positive_duration);
-    let counts = fields.tables("count", count::read).into_iter().map(|(count, _)| count).collect();
-    Expect {
-        counts,
-        failed_requests,
-        failed_percent,
-        recovered_within,
-        p99,
-        repeated_requests,
-        served_from: served_from.unwrap_or_default(),
-        machines_started,
-        lost_nodes,
-        error_codes,
-        agree_within: agree_within.unwrap_or(AGREE_WITHIN),
-    }
 }

@@ -1,5 +1,6 @@
 //! The rules and messages of scenarios for the fields of a table: unlike in `fly.toml`, an unknown field is an error.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 
 use fly_toml::did_you_mean;
@@ -7,6 +8,8 @@ use fly_toml::fields::{Fields, Item, Node, Report, Value};
 
 pub(super) struct Table<'r, 't> {
     fields: Fields<'r>,
+    /// The fields that [`Self::numbered`] has read.
+    numbered: BTreeSet<String>,
     pub(super) report: &'r mut Report<'t>,
 }
 
@@ -17,10 +20,10 @@ impl<'t> Table<'_, 't> {
         report: &mut Report<'t>,
         read: impl FnOnce(&mut Table<'_, 't>) -> T,
     ) -> Option<T> {
-        let mut table = Table { fields: item.as_fields()?, report };
+        let mut table = Table { fields: item.as_fields()?, numbered: BTreeSet::new(), report };
         let read = read(&mut table);
-        let Table { fields, report } = table;
-        for key in fields.unknown() {
+        let Table { fields, numbered, report } = table;
+        for key in fields.unknown().filter(|key| !numbered.contains(&key.name)) {
             let hint = match did_you_mean(&key.name, fields.known().iter().copied()) {
                 near if near.is_empty() => format!("; there are {}", fields.known().join(", ")),
                 near => near,
@@ -47,6 +50,25 @@ impl<'t> Table<'_, 't> {
         read: impl FnOnce(&Node) -> Result<T, String>,
     ) -> Option<T> {
         read(self.fields.take(key)?.node).map_err(|message| self.error(key, &message)).ok()
+    }
+
+    /// Reads the fields that are left and whose keys are `prefix` and a number. `read` gets that number.
+    pub(super) fn numbered<T>(
+        &mut self,
+        prefix: &str,
+        read: impl Fn(&str, &Node) -> Result<T, String>,
+    ) -> Vec<T> {
+        let keys: Vec<String> = self.fields.unknown().map(|key| key.name.clone()).collect();
+        let mut values = Vec::new();
+        for key in keys {
+            let number = key
+                .strip_prefix(prefix)
+                .filter(|rest| rest.starts_with(|first: char| first.is_ascii_digit()));
+            let Some((number, item)) = number.zip(self.fields.get(&key)) else { continue };
+            values.extend(read(number, item.node).map_err(|message| self.error(&key, &message)).ok());
+            self.numbered.insert(key);
+        }
+        values
     }
 
     /// As [`Self::optional`], and reports a missing field. `purpose` completes the sentence "it says …".

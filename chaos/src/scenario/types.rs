@@ -3,13 +3,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
 use skein_model::{AppName, NetworkName, RegionCode};
 use skein_testbed::NodeSpec;
 
-use super::count::ExpectedCount;
+use super::expect::Expect;
 use crate::fault::Fault;
-use crate::millis;
 
 /// The app that a scenario uses when it describes none: Skein's sample app.
 pub const SAMPLE_APP: &str = "hello";
@@ -141,6 +139,10 @@ pub enum WritesPlace {
 /// Requests at a steady rate.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Load {
+    /// What the report calls it.
+    pub name: Option<String>,
+    /// What must hold for its requests alone.
+    pub expect: Expect,
     pub app: AppName,
     /// Requests per second, of all regions together.
     pub rate: f64,
@@ -233,44 +235,6 @@ pub enum Command {
     /// Any other command, with its arguments as the command line expects them. `{n}` in an argument stands for the
     /// number of the run, from 1, of a command that is run several times.
     Other(Vec<String>),
-}
-
-/// What must hold. The invariants of [`skein_model::invariants`] must always hold, without being listed.
-#[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
-pub struct Expect {
-    /// The maximum number of requests that may fail. Without this and `failed_percent`, none may.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub failed_requests: Option<u64>,
-    /// The largest share of requests that may fail, in percent.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub failed_percent: Option<f64>,
-    /// How long after a fault begins or is healed, or after a command, requests may fail.
-    #[serde(default, skip_serializing_if = "Option::is_none", with = "millis::option")]
-    pub recovered_within: Option<Duration>,
-    /// The time in which 99 of 100 requests are answered.
-    #[serde(default, skip_serializing_if = "Option::is_none", with = "millis::option")]
-    pub p99: Option<Duration>,
-    /// The maximum number of writes that the app may execute twice.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub repeated_requests: Option<u64>,
-    /// The only regions whose Machines may answer.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub served_from: Vec<RegionCode>,
-    /// The maximum number of Machines that may be started during the run.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub machines_started: Option<u32>,
-    /// The maximum number of nodes that others may consider dead at the same time.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub lost_nodes: Option<u32>,
-    /// The only error codes of the proxy with which requests may fail.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub error_codes: Option<Vec<String>>,
-    /// How often something happens on the nodes during the run.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub counts: Vec<ExpectedCount>,
-    /// How long after the last healing the nodes may disagree.
-    #[serde(with = "millis")]
-    pub agree_within: Duration,
 }
 
 /// Puts the app `name` in the place of the sample app in a word of a fault or command: the app's name, an option such

@@ -109,6 +109,15 @@ pub(super) fn list<T>(value: &Node, read: impl Fn(&Node) -> Result<T, String>) -
     array.iter().map(read).collect()
 }
 
+/// A single value, or an array that is not empty.
+pub(super) fn one_or_more<T>(
+    value: &Node,
+    read: impl Fn(&Node) -> Result<T, String>,
+) -> Result<Vec<T>, String> {
+    let Value::List(array) = &value.value else { return Ok(vec![read(value)?]) };
+    if array.is_empty() { Err("is empty".into()) } else { list(value, read) }
+}
+
 pub(super) fn region(value: &Node) -> Result<RegionCode, String> {
     let name = text(value)?;
     Regions::default().find(&name).map(|region| region.code).map_err(|error| error.to_string())

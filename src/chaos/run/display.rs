@@ -80,6 +80,7 @@ pub(super) fn verdicts(record: &RunRecord) -> anyhow::Result<()> {
         section("Did the faults happen?", &verdicts.happened)?;
     }
     section("Did the app survive?", &verdicts.survived)?;
+    verdicts.not_checked.iter().try_for_each(|gap| out::data(&format!("  - {gap}")))?;
     if verdicts.outcome() != Outcome::Survived {
         out::data(&format!("\nrepeat it: {}", record.repeat))?;
     }
@@ -90,7 +91,7 @@ fn section(question: &str, findings: &[Finding]) -> anyhow::Result<()> {
     let answer = if findings.iter().all(|finding| finding.held) { "yes" } else { "NO" };
     out::data(&format!("{question} {answer}"))?;
     let mut shown = Vec::new();
-    for Finding { expected, held, observed, evidence, example } in findings {
+    for Finding { expected, held, observed, evidence, example, .. } in findings {
         let sign = if *held { "✓" } else { "✗" };
         out::data(&format!("  {sign} {expected}: {observed}"))?;
         evidence.iter().try_for_each(|line| out::data(&format!("      {line}")))?;

@@ -1,0 +1,76 @@
+//! The results of the checks of a run.
+
+use serde::{Deserialize, Serialize};
+
+use super::{ExampleTrace, Failure};
+
+#[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
+pub struct Verdicts {
+    /// Whether nodes and links confirm every fault, one finding for each.
+    pub happened: Vec<Finding>,
+    /// Whether the app and the cluster did what is expected, one finding for each expectation.
+    pub survived: Vec<Finding>,
+    /// What the run says nothing about, such as `writes: not checked`, and why.
+    #[serde(default)]
+    pub not_checked: Vec<String>,
+}
+
+/// The result of one check.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Finding {
+    /// What had to hold.
+    pub expected: String,
+    pub held: bool,
+    /// What was observed.
+    pub observed: String,
+    /// Further lines that lead to the cause. Empty if it held.
+    pub evidence: Vec<String>,
+    /// A request that breaks the expectation.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub request: Option<Failure>,
+    /// The trace of that request.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub example: Option<ExampleTrace>,
+}
+
+/// The result of a run, from which the exit code follows.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Outcome {
+    /// All faults happened, and all expectations held.
+    Survived,
+    /// An expectation did not hold.
+    Failed,
+    /// All expectations held, and at least one fault was not confirmed.
+    NotConfirmed,
+}
+
+impl Verdicts {
+    /// The result of the run. A failure counts more than a fault without confirmation.
+    pub fn outcome(&self) -> Outcome {
+        let all_held = |findings: &[Finding]| findings.iter().all(|finding| finding.held);
+        match (all_held(&self.survived), all_held(&self.happened)) {
+            (false, _) => Outcome::Failed,
+            (true, false) => Outcome::NotConfirmed,
+            (true, true) => Outcome::Survived,
+        }
+    }
+}
+
+impl Finding {
+    pub(crate) fn new(expected: String, held: bool, observed: String) -> Self {
+        Self { expected, held, observed, evidence: Vec::new(), request: None, example: None }
+    }
+
+    pub(crate) fn held(expected: String, observed: String) -> Self {
+        Self::new(expected, true, observed)
+    }
+
+    pub(crate) fn failed(expected: String, observed: String, evidence: Vec<String>) -> Self {
+        Self { evidence, ..Self::new(expected, false, observed) }
+    }
+
+    pub(crate) fn shown_by(self, request: Option<&Failure>) -> Self {
+        Self { request: request.cloned(), ..self }
+    }
+}
