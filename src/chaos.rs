@@ -2,6 +2,7 @@
 //! `kill iad-1`.
 
 pub(crate) mod run;
+pub(crate) mod shell;
 
 use std::process::ExitCode;
 

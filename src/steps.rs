@@ -16,8 +16,10 @@ pub(crate) const INTERPRETER: Interpreter = Interpreter { check: check_command, 
 /// DNS servers.
 fn check_command(words: &[String]) -> anyhow::Result<()> {
     match parse(words)? {
-        Verb::Machines(MachinesCommand::Exec(_))
-        | Verb::Certs(crate::certs::CertsCommand::Trust(_))
+        Verb::Machines(MachinesCommand::Exec(_)) => {
+            bail!("a command in a Machine is written with `exec` and `machine`")
+        }
+        Verb::Certs(crate::certs::CertsCommand::Trust(_))
         | Verb::Node(NodeCommand::Run(_) | NodeCommand::Recover(_) | NodeCommand::BirdConfig(_)) => {
             bail!("it does not act on a running cluster, or not for its effect there")
         }

@@ -3,7 +3,7 @@
 //! In the foreground, this process is the testbed's daemon and stops the testbed on Ctrl-C. With `--detach`, it starts
 //! a daemon in the background and waits until the testbed is ready.
 
-mod apps;
+pub(crate) mod apps;
 mod args;
 mod daemon;
 mod demo;
@@ -30,7 +30,7 @@ pub(crate) use self::args::directory;
 use self::daemon::{Daemon, Order, Started};
 pub(crate) use self::embedded::{EmbeddedCluster, EmbeddedOptions, prepare_process};
 use self::report::Reporter;
-pub(crate) use self::run::{RunArgs, run_command};
+pub(crate) use self::run::{RunArgs, environment, run_command};
 use super::chaos::run::Interpreter;
 use super::ctx::{Ctx, Environment, testbed_client};
 use super::logs::LogReader;
@@ -68,7 +68,7 @@ struct Plan {
 impl Plan {
     /// Checks the options before anything is started.
     fn new(order: &Order, dir: &ClusterDir) -> anyhow::Result<Self> {
-        let apps = apps::read(&order.options, &order.command)?;
+        let apps = apps::read(&order.options.config, &order.options.secrets, &order.command)?;
         let kept = dir.kept()?.filter(|_| dir.holder().is_none());
         let primary = apps.first().and_then(|app| app.primary);
         let chosen = order

@@ -51,11 +51,12 @@ pub use record::{
     TimelineEntryKind, TracedRequest, Traffic, Verdicts, ViolationRecord, Writes,
 };
 pub use rules::rules;
-pub use run::{RunError, RunOptions, RunProgress, Runner, run};
+pub use run::{RunError, RunOptions, RunProgress, Runner, Shell, run};
 pub use scenario::{
-    AppSpec, Builtin, CalledMachine, ClusterSpec, Command, Counted, Expect, ExpectedCount, Load,
-    MAX_FILE_BYTES, MissingRegions, Percentile, SAMPLE_APP, Scenario, Step, TimedFault, WritesPlace, builtin,
-    builtins, fits, parse as parse_scenario,
+    AppFile, AppSpec, Builtin, CalledMachine, ClusterSpec, Command, Counted, DeployOptions, Expect,
+    ExpectedCount, FileError, Load, MAX_FILE_BYTES, MissingRegions, Percentile, ProjectFiles, SAMPLE_APP,
+    Scenario, StandIn, Step, StepRole, Surroundings, TimedFault, WritesPlace, builtin, builtins, fits,
+    option, parse as parse_scenario, parse_in as parse_scenario_in,
 };
 pub use units::duration;
 pub use verdict::judge;

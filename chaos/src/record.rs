@@ -9,7 +9,7 @@ use skein_events::SpanRef;
 use skein_model::{AppName, MachineId, NodeName, RegionCode, TraceId};
 
 pub use self::finding::{Finding, Outcome, Verdicts};
-use crate::scenario::Expect;
+use crate::scenario::{Expect, StepRole};
 
 /// A finished run. All times are in milliseconds since its load began.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -160,7 +160,7 @@ pub struct Confirmation {
 }
 
 /// A command that was run.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Default, Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StepRecord {
     /// The command.
     pub text: String,
@@ -175,6 +175,14 @@ pub struct StepRecord {
     /// The maximum duration of the command.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub within_ms: Option<u64>,
+    #[serde(default)]
+    pub role: StepRole,
+    /// The end of what a command of the user has written to stdout and stderr.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub output: String,
+    /// Whether `killed_after` has ended it, so that it has no result.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub killed: bool,
 }
 
 /// A Machine that was started.

@@ -4,7 +4,7 @@ mod requests;
 
 pub(crate) use self::requests::failure_lines;
 use crate::record::{Finding, RunRecord, Verdicts, ViolationRecord};
-use crate::scenario::ExpectedCount;
+use crate::scenario::{ExpectedCount, StepRole};
 use crate::units::seconds;
 
 impl RunRecord {
@@ -78,6 +78,7 @@ fn not_checked(record: &RunRecord) -> Vec<String> {
     match &record.writes {
         Some(writes) if writes.acknowledged + writes.executed > 0 => {}
         Some(_) => add("writes", "the app has acknowledged and executed none"),
+        None if record.loads.is_empty() => add("writes", "that is left to your commands"),
         None if record.loads.iter().all(|load| !load.writes) => add("writes", "no load sends any"),
         None if record.expect.repeated_requests.is_some() => add("writes", "the app does not list them"),
         None => add("writes", "`repeated_requests` finds lost and repeated ones"),
@@ -87,6 +88,16 @@ fn not_checked(record: &RunRecord) -> Vec<String> {
     }
     if record.traffic.failed > 0 && expectations().all(|expect| expect.recovered_within.is_none()) {
         add("time to recover", "`recovered_within` limits it");
+    }
+    if record.loads.is_empty() {
+        let commands = || record.steps.iter().filter(|step| step.role == StepRole::Load);
+        let ended_ms = commands().filter_map(|step| step.ended_ms).max().unwrap_or(u64::MAX);
+        for fault in record.faults.iter().filter(|fault| fault.at_ms > ended_ms) {
+            add(
+                &format!("the app under `{}`", fault.text),
+                &format!("the load had ended at {}", seconds(ended_ms)),
+            );
+        }
     }
     gaps
 }
@@ -160,10 +171,11 @@ fn check_steps(record: &RunRecord) -> Vec<Finding> {
     let findings = record.steps.iter().map(|step| {
         let within = step.within_ms.map(|limit| format!(" within {}", seconds(limit))).unwrap_or_default();
         let expected = match &step.fails_with {
+            _ if step.killed => format!("`{}` does not fail before it is killed", step.text),
             None => format!("`{}` succeeds{within}", step.text),
             Some(words) => format!("`{}` is refused{within}: {words}", step.text),
         };
-        match (&step.error, step.ended_ms) {
+        let finding = match (&step.error, step.ended_ms) {
             (Some(error), _) => Finding::failed(expected, error.clone(), Vec::new()),
             (None, Some(ended)) => {
                 let took_ms = ended.saturating_sub(step.at_ms);
@@ -171,7 +183,10 @@ fn check_steps(record: &RunRecord) -> Vec<Finding> {
                 Finding::new(expected, held, format!("after {}", seconds(took_ms)))
             }
             (None, None) => Finding::failed(expected, "it did not end before the run".into(), Vec::new()),
-        }
+        };
+        let lines: Vec<&str> = step.output.trim_end().lines().collect();
+        let last = &lines[lines.len().saturating_sub(if finding.held { 5 } else { 40 })..];
+        Finding { evidence: last.iter().map(|line| (*line).to_owned()).collect(), ..finding }
     });
     findings.collect()
 }

@@ -2,9 +2,12 @@
 //! app survived them.
 
 pub(crate) mod api;
+mod args;
+mod deploys;
 mod display;
 mod find;
 mod prepare;
+mod project;
 mod reports;
 
 use std::path::PathBuf;
@@ -15,11 +18,10 @@ use anyhow::{Context as _, anyhow, bail};
 use clap::Args;
 use serde::Serialize;
 use skein_api_client::Client;
-use skein_api_types::ClusterJson;
-use skein_chaos::{Lease, Outcome, RunOptions, RunRecord, builtins, parse_scenario};
-use skein_clock as clock;
+use skein_chaos::{Lease, Outcome, RunRecord, builtins, parse_scenario};
 use skein_model::AppName;
 
+use self::args::ProjectArgs;
 use self::display::{LiveDisplay, Terminal};
 use self::find::Found;
 pub(crate) use self::prepare::Interpreter;
@@ -27,7 +29,6 @@ use self::prepare::RunContext;
 use crate::ctx::Ctx;
 use crate::out;
 use crate::signals::Signals;
-use crate::up::prepare_process;
 
 /// The exit code when an app or the cluster did not do what a scenario expects.
 const FAILED: u8 = 1;
@@ -37,7 +38,7 @@ const NOT_CONFIRMED: u8 = 2;
 pub(crate) const NOT_RUN: u8 = 3;
 
 /// The arguments of `skein chaos run`.
-#[derive(Debug, Default, Args)]
+#[derive(Debug, Args)]
 #[command(after_help = "Exit codes:\n\
     \x20 0  all faults happened, and the app survived them\n\
     \x20 1  the app or the cluster did not do what the scenario expects, or a fault could not be healed\n\
@@ -54,21 +55,8 @@ pub(crate) struct RunArgs {
     /// Writes a page with plots, or JUnit XML if the name ends in .xml; may be repeated
     #[arg(long, value_name = "FILE")]
     report: Vec<PathBuf>,
-    /// The app of the running cluster that takes the place of the sample app
-    #[arg(short, long, conflicts_with = "config")]
-    app: Option<AppName>,
-    /// Deploys this app in the place of the sample app, one Machine per node
-    #[arg(short, long, value_name = "FILE")]
-    config: Option<PathBuf>,
-    /// Starts the nodes with this earlier version of Skein; a node that is restarted runs the current one
-    #[arg(long, value_name = "BINARY")]
-    upgrade_from: Option<PathBuf>,
-    /// Also sends the traces and logs of the run to this collector, such as http://127.0.0.1:4317; may be repeated
-    #[arg(long, value_name = "URL", value_parser = skein_telemetry::collector_url)]
-    otlp: Vec<String>,
-    /// The command that the app's Machines run
-    #[arg(last = true, requires = "config")]
-    command: Vec<String>,
+    #[command(flatten)]
+    project: ProjectArgs,
 }
 
 /// The output of `--json`.
@@ -119,51 +107,26 @@ pub(crate) async fn run(args: RunArgs, ctx: &Ctx, interpreter: Interpreter) -> E
 
 async fn run_all(args: RunArgs, ctx: &Ctx, interpreter: Interpreter) -> anyhow::Result<ExitCode> {
     // Everything that can be checked in advance is checked before anything starts.
-    let scenarios = find::scenarios(&args.scenario)?;
     reports::check(&args.report)?;
-    let upgrade_from = args.upgrade_from.as_deref().map(prepare::earlier_program).transpose()?;
-    let own_app = args.config.as_deref().map(prepare::app_name).transpose()?;
-    let tested_app = args.app.as_ref().or(own_app.as_ref());
-    let running: Option<ClusterJson> = ctx.cluster.is_some().then(|| ctx.testbed()).transpose()?;
-    match &running {
-        None if args.app.is_some() => {
-            bail!("--app needs --cluster; --config FILE deploys an app of your own")
+    let context = RunContext::new(args.project, ctx.clone(), interpreter).await?;
+    let mut scenarios = Vec::new();
+    for found in find::scenarios(&args.scenario, &context.project)? {
+        let cannot_run = || format!("the scenario {} can't be run", found.name);
+        prepare::check(&found.scenario, &context.project, context.running.as_ref(), interpreter)
+            .with_context(cannot_run)?;
+        match prepare::check_isolation(&found.scenario, context.running.as_ref()).await {
+            Ok(()) => scenarios.push(found),
+            Err(error) if args.scenario == "all" => {
+                out::note(&format!("warning: {} is left out: {error:#}", found.name))
+            }
+            Err(error) => return Err(error.context(cannot_run())),
         }
-        Some(_) if args.config.is_some() => {
-            bail!(
-                "--config needs a cluster of its own; with --cluster, name an app that runs there with --app"
-            )
-        }
-        Some(_) if args.upgrade_from.is_some() => {
-            bail!("--upgrade-from needs a cluster of its own; leave out --cluster")
-        }
-        Some(_) if !args.otlp.is_empty() => {
-            bail!(
-                "--otlp needs a cluster of its own; a running cluster sends to the collectors of its `skein up --otlp`"
-            )
-        }
-        None => prepare_process()?,
-        Some(_) => {}
     }
-    let scenarios: Vec<Found> = scenarios.into_iter().map(|found| found.with_app(tested_app)).collect();
-    for found in &scenarios {
-        prepare::check(&found.scenario, own_app.as_ref(), running.as_ref(), interpreter)
-            .with_context(|| format!("the scenario {} can't be run", found.name))?;
-    }
-
     let seed = args.seed.unwrap_or_else(random_seed);
     let mut signals = Signals::new()?;
     let mut runs = Vec::new();
     let mut not_run = Vec::new();
     for found in &scenarios {
-        let context = RunContext {
-            args: &args,
-            running: running.as_ref(),
-            upgrade_from: upgrade_from.as_deref(),
-            home: ctx.state_root()?,
-            ctx,
-            interpreter,
-        };
         display::title(found, seed);
         let interruption = async {
             signals.next().await;
@@ -216,13 +179,13 @@ fn exit_code(runs: &[RunRecord], some_not_run: bool) -> ExitCode {
 
 /// Runs a scenario on its own cluster, or on the running one. Returns `None` if `interruption` completed first.
 async fn run_one(
-    context: &RunContext<'_>,
+    context: &RunContext,
     found: &Found,
     seed: u64,
     mut interruption: Pin<&mut dyn Future<Output = ()>>,
     display: &mut dyn LiveDisplay,
 ) -> anyhow::Result<Option<RunRecord>> {
-    let own = match context.running {
+    let own = match &context.running {
         Some(_) => None,
         None => tokio::select! {
             own = context.launch(&found.scenario) => Some(own?),
@@ -230,7 +193,7 @@ async fn run_one(
             () = &mut interruption => return Ok(None),
         },
     };
-    let cluster = own.as_ref().map_or_else(|| context.running.cloned(), |own| Some(own.describe()));
+    let cluster = own.as_ref().map_or_else(|| context.running.clone(), |own| Some(own.describe()));
     let cluster = cluster.context("invariant: there is a cluster")?;
     let client = Client::internal(&cluster.api.url, &cluster.api.token);
     // The name must be new, because the end of the lease destroys these apps.
@@ -239,9 +202,8 @@ async fn run_one(
     let apps = scenario_apps.chain([scratch_app.clone()]).collect();
     let lease = Lease::take(client, &found.name, apps).await;
     let mut lease = lease.map_err(|error| anyhow!(error))?;
-    let options = options(found, seed, context, &cluster, scratch_app);
     let result = tokio::select! {
-        record = context.run(own.as_ref(), &cluster, &found.scenario, options, display) => record.map(Some),
+        record = context.run(own.as_ref(), &cluster, found, seed, scratch_app, display) => record.map(Some),
         () = interruption => Ok(None),
         () = lease.until_lost() => {
             if let Some(own) = own {
@@ -265,23 +227,5 @@ async fn run_one(
         (Err(first), Err(error)) => {
             Err(error.context(format!("{first:#}; undo the effects of the scenario")))
         }
-    }
-}
-
-fn options(
-    found: &Found,
-    seed: u64,
-    context: &RunContext<'_>,
-    cluster: &ClusterJson,
-    scratch_app: AppName,
-) -> RunOptions {
-    RunOptions {
-        scenario: found.name.clone(),
-        seed,
-        repeat: context.repeat(found, seed),
-        runner: context.runner(cluster),
-        time_text: clock::rfc3339,
-        began_ms: clock::unix_ms(),
-        scratch_app,
     }
 }

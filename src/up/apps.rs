@@ -15,14 +15,32 @@ use crate::{config, secrets};
 
 /// An app of the user. It has no `Debug` output, because it contains secrets.
 #[derive(Clone, PartialEq)]
-pub(super) struct App {
-    pub(super) name: AppName,
-    config: PathBuf,
+pub(crate) struct App {
+    pub(crate) name: AppName,
+    pub(crate) config: PathBuf,
+    /// Whether it has a service on port 80.
+    pub(crate) serves_http: bool,
     pub(super) primary: Option<RegionCode>,
-    secrets: BTreeMap<String, String>,
+    pub(crate) secrets: BTreeMap<String, String>,
 }
 
 impl App {
+    /// Reads and checks a `fly.toml`.
+    pub(crate) fn read(path: &Path) -> anyhow::Result<Self> {
+        let file = config::load_valid(path)?;
+        let name = file
+            .app
+            .with_context(|| format!("{} names no app; write app = \"…\" at its top", path.display()))?;
+        let mut ports = file.services.iter().flat_map(|service| &service.ports);
+        Ok(Self {
+            name: name.parse()?,
+            config: path.to_owned(),
+            serves_http: file.http_service.is_some() || ports.any(|port| port.port == Some(80)),
+            primary: file.primary_region.as_deref().map(str::parse).transpose()?,
+            secrets: BTreeMap::new(),
+        })
+    }
+
     /// A warning about a setting that is valid but probably not intended.
     pub(super) fn warning(&self, nodes: &[NodeSpec]) -> Option<String> {
         let primary = self.primary.filter(|primary| nodes.iter().all(|node| node.region != *primary))?;
@@ -34,29 +52,29 @@ impl App {
 }
 
 /// Reads and checks the files, before anything is started.
-pub(super) fn read(args: &ClusterArgs, command: &[String]) -> anyhow::Result<Vec<App>> {
+pub(crate) fn read(
+    configs: &[PathBuf],
+    secret_files: &[String],
+    command: &[String],
+) -> anyhow::Result<Vec<App>> {
     ensure!(
-        command.is_empty() || args.config.len() == 1,
+        command.is_empty() || configs.len() == 1,
         "the words after -- are the command of one app; give each of several apps its command in [processes]"
     );
     let mut apps: Vec<App> = Vec::new();
-    for path in &args.config {
-        let file = config::load_valid(path)?;
-        let name = file
-            .app
-            .with_context(|| format!("{} names no app; write app = \"…\" at its top", path.display()))?;
-        let name: AppName = name.parse()?;
-        if let Some(other) = apps.iter().find(|other| other.name == name) {
+    for path in configs {
+        let app = App::read(path)?;
+        let name = &app.name;
+        if let Some(other) = apps.iter().find(|other| other.name == *name) {
             bail!(
                 "{} and {} are both the app {name}; give one of them another name",
                 other.config.display(),
                 path.display()
             );
         }
-        let primary = file.primary_region.as_deref().map(str::parse).transpose()?;
-        apps.push(App { name, config: path.clone(), primary, secrets: BTreeMap::new() });
+        apps.push(app);
     }
-    for option in &args.secrets {
+    for option in secret_files {
         let named = option.split_once('=').filter(|_| !Path::new(option).exists());
         let (app, file) = named.map_or((None, option.as_str()), |(app, file)| (Some(app), file));
         let is_meant = |known: &App| app.is_none_or(|app| known.name.as_str() == app);

@@ -66,7 +66,7 @@ pub(crate) async fn run_command(args: RunArgs, ctx: &Ctx) -> anyhow::Result<Exit
 
 async fn start_and_run(args: RunArgs, dir: &ClusterDir, signals: &mut Signals) -> anyhow::Result<u8> {
     let RunArgs { options, snapshot, command } = args;
-    apps::read(&options, &[])?;
+    apps::read(&options.config, &options.secrets, &[])?;
     let order = Order { options, command: Vec::new(), ends_with_parent: true };
     let code = match Daemon::start(&order, dir, signals).await? {
         Started::Interrupted(end) => return Ok(end.code()),
@@ -125,7 +125,7 @@ async fn wait_for(command: &mut Command, signals: &mut Signals) -> io::Result<u8
 }
 
 /// The variables of the command.
-async fn environment(
+pub(crate) async fn environment(
     cluster: &ClusterJson,
     first: Option<&AppName>,
     dir: &ClusterDir,

@@ -35,7 +35,7 @@ pub use kept::StoppedTestbed;
 pub use launch::{Latency, LaunchOptions, MANY_NODES};
 pub use node::{AcmeOptions, NODE_LOG, NodeView, ProcessState};
 pub use otlp::{Collector, CollectorError, Store, StoreLimits, Viewer};
-pub use process::adopt_orphans;
+pub use process::{adopt_orphans, wait_for_orphans};
 pub use spec::{MAX_NODES, NodeSpec, SpecError, by_count, by_regions, default_nodes};
 pub use starter::Progress;
 pub use testbed::{RESTART_TIMEOUT, Testbed};

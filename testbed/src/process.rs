@@ -169,7 +169,7 @@ pub fn adopt_orphans() -> io::Result<()> {
 
 /// Waits until this process has no child processes left. At the deadline the remaining ones are killed.
 /// Does nothing on systems other than Linux, or if [`adopt_orphans`] was not called.
-pub(crate) async fn wait_for_orphans(deadline: tokio::time::Instant) {
+pub async fn wait_for_orphans(deadline: tokio::time::Instant) {
     #[cfg(target_os = "linux")]
     orphans::wait(deadline).await;
     #[cfg(not(target_os = "linux"))]

@@ -23,7 +23,7 @@ pub struct Finding {
     pub held: bool,
     /// What was observed.
     pub observed: String,
-    /// Further lines that lead to the cause. Empty if it held.
+    /// Further lines that lead to the cause. If it held, only the last output of a command.
     pub evidence: Vec<String>,
     /// A request that breaks the expectation.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -84,6 +84,9 @@ fn section(run: &RunRecord) -> Markup {
             @if !traffic.failures.is_empty() {
                 div.panel id=(failures_id(run)) { (failures(&traffic.failures)) }
             }
+            @for step in run.steps.iter().filter(|step| !step.output.is_empty()) {
+                details.panel { summary { "The output of " code { (step.text) } } pre { (step.output) } }
+            }
             div.panel { (timeline(&run.timeline)) }
         }
     }

@@ -40,7 +40,12 @@ fn suite(run: &RunRecord) -> Markup {
                     }
                 }
             }
-            system-out { @for gap in &run.verdicts.not_checked { (gap) "\n" } }
+            system-out {
+                @for gap in &run.verdicts.not_checked { (gap) "\n" }
+                @for step in run.steps.iter().filter(|step| !step.output.is_empty()) {
+                    "$ " (step.text) "\n" (step.output) "\n"
+                }
+            }
         }
     }
 }

@@ -5,7 +5,8 @@ use skein_api_types::ClusterJson;
 use skein_model::AppName;
 use tokio::time::Instant;
 
-use super::step::Runner;
+use super::own_command::Shell;
+use super::step::{Commands, Runner};
 use super::target::Targets;
 use crate::record::{Second, TimelineEntry};
 use crate::scenario::Scenario;
@@ -18,6 +19,8 @@ pub struct RunOptions {
     pub repeat: String,
     /// Runs the commands of the scenario.
     pub runner: Runner,
+    /// `None` if the scenario has no command on this host.
+    pub shell: Option<Shell>,
     /// Formats milliseconds since 1970 as a time (RFC 3339).
     pub time_text: fn(u64) -> String,
     /// When the run begins, in milliseconds since 1970.
@@ -50,4 +53,16 @@ pub(super) struct Context<'a> {
     pub(super) targets: Targets,
     /// When the load began.
     pub(super) began: Instant,
+}
+
+impl Context<'_> {
+    pub(super) fn commands(&self) -> Commands {
+        Commands {
+            runner: self.options.runner.clone(),
+            shell: self.options.shell.clone(),
+            client: self.client.clone(),
+            seed: self.options.seed,
+            duration: self.scenario.duration,
+        }
+    }
 }

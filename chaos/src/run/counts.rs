@@ -59,6 +59,15 @@ impl Logs {
         logs.collect::<Result<_, _>>().map(Self)
     }
 
+    /// Adds the logs of the nodes that steps have started.
+    pub(super) fn add_new_nodes(&mut self, nodes: &[RunningNodeJson]) {
+        for path in nodes.iter().map(|node| node.data_dir.join(NODE_LOG)) {
+            if self.0.iter().all(|(known, _)| *known != path) {
+                self.0.push((path, 0));
+            }
+        }
+    }
+
     /// The number of new lines that contain `text`.
     fn count(&self, text: &str) -> Result<u64, RunError> {
         let count_in = |path: &PathBuf, start: u64| -> io::Result<u64> {

@@ -15,6 +15,7 @@ mod inject;
 mod load;
 mod lost_nodes;
 mod observe;
+mod own_command;
 mod pace;
 mod resources;
 mod state;
@@ -30,6 +31,7 @@ mod tests;
 
 pub use context::{RunOptions, RunProgress};
 pub use error::RunError;
+pub use own_command::Shell;
 use skein_api_client::Client;
 use skein_api_types::ClusterJson;
 use skein_model::AppName;
@@ -69,7 +71,7 @@ pub async fn run(
     let clients = load::clients(&scenario.loads, &targets)?;
     cluster_store::make_app(&client, &options.scratch_app).await?;
     let resources_before = resources::read(&cluster.nodes)?;
-    let logs = counts::Logs::before_load(&cluster.nodes)?;
+    let mut logs = counts::Logs::before_load(&cluster.nodes)?;
     let mut state = state_before(cluster, scenario, &targets);
     // The first observation, with which later ones are compared.
     state.on_observation(observe::observe_once(&client, &cluster.nodes, Instant::now()).await);
@@ -87,6 +89,7 @@ pub async fn run(
     timeline::play(&context, clients, &mut state, display).await;
 
     let at = context.began.elapsed();
+    logs.add_new_nodes(&context.client.testbed().await?.nodes);
     let counts = counts::results(&scenario.expect.counts, &state.metric_rises, &logs)?;
     context.targets.update_machines(&context.client, &scenario.loads).await?;
     let explain = async |id: String| {
@@ -97,6 +100,7 @@ pub async fn run(
         checks::check_writes(&mut state, at, scenario, &context.targets, began_us / 1_000, explain).await;
     checks::check_cluster_store(&context, &mut state, at, cluster_store_writer).await?;
     checks::check_resources(&context, &mut state, at, &resources_before).await?;
+    timeline::run_checks(&context, &mut state, display).await;
     let client = context.client.clone();
     let time_text = context.options.time_text;
     let mut record = record(context, state, writes, counts);

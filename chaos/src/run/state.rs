@@ -12,6 +12,7 @@ use skein_testbed::{NodeSpec, TestbedError};
 
 use super::counts::MetricRises;
 use super::lost_nodes::LostNodes;
+use super::step::StepResult;
 use super::traffic::{Explained, FailureRef, Finished, TrafficLog, millis};
 use crate::confirm;
 use crate::fault::{ActiveJson, Fault};
@@ -20,7 +21,7 @@ use crate::record::{
     Agreement, Confirmation, FaultRecord, LoadRecord, StartRecord, StepRecord, TimelineEntry,
     TimelineEntryKind, Traffic, ViolationRecord,
 };
-use crate::scenario::{Load, Scenario, Step};
+use crate::scenario::{Load, Scenario, Step, StepRole};
 use crate::units::seconds;
 
 /// The observations of a run so far.
@@ -365,15 +366,17 @@ impl RunState {
         let text = step.to_string();
         let fails_with = step.fails_with.clone();
         let within_ms = step.within.map(millis);
-        self.on_disturbance(at, &text);
+        if step.role == StepRole::Step {
+            self.on_disturbance(at, &text);
+        }
         let entry = self.note(at, TimelineEntryKind::Fault, text.clone());
         self.steps.push(StepRecord {
             text,
             at_ms: millis(at),
-            ended_ms: None,
-            error: None,
+            role: step.role,
             fails_with,
             within_ms,
+            ..StepRecord::default()
         });
         (self.steps.len() - 1, entry)
     }
@@ -383,11 +386,13 @@ impl RunState {
         &mut self,
         index: usize,
         at: Duration,
-        result: Result<(), String>,
+        result: StepResult,
     ) -> Option<TimelineEntry> {
         let record = self.steps.get_mut(index)?;
         record.ended_ms = Some(millis(at));
-        record.error = result.err();
+        record.error = result.problem;
+        record.output = result.output;
+        record.killed = result.is_killed;
         let (kind, text) = match (&record.error, &record.fails_with) {
             (None, None) => (TimelineEntryKind::Healed, format!("done: {}", record.text)),
             (None, Some(words)) => (TimelineEntryKind::Healed, format!("refused: {}: {words}", record.text)),
@@ -396,7 +401,9 @@ impl RunState {
                 (TimelineEntryKind::Broken, format!("{} was not refused as expected: {error}", record.text))
             }
         };
-        self.on_disturbance(at, &text);
+        if record.role == StepRole::Step {
+            self.on_disturbance(at, &text);
+        }
         Some(self.note(at, kind, text))
     }
 

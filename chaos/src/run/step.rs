@@ -6,12 +6,19 @@ use std::time::Duration;
 use skein_api_client::Client;
 use skein_api_types::SeenMachineJson;
 use skein_model::AppName;
+use skein_model::random::Seed;
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio_util::sync::CancellationToken;
 
-use crate::scenario::{Command, Step};
+use super::own_command::{self, CommandError, Shell};
+use crate::error::ChaosError;
+use crate::scenario::{Command, Step, StepRole};
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a command of the user may go on after the end of the load. A load generator that runs as long as the
+/// scenario needs that time to start and to finish.
+const GRACE: Duration = Duration::from_secs(10);
+const CHECK_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Runs a command of `skein`, given as words, until it ends or is cancelled. It may block the thread. `deploy APP`
 /// deploys an app that the scenario describes.
@@ -26,6 +33,8 @@ impl std::fmt::Display for Command {
             }
             Self::Deploy { app } => write!(f, "deploy {app}"),
             Self::Other(words) => f.write_str(&words.join(" ")),
+            Self::Shell(line) => f.write_str(&line.replace('\n', "; ")),
+            Self::Exec { machines, words } => write!(f, "{} in {machines}", words.join(" ")),
         }
     }
 }
@@ -39,61 +48,128 @@ impl std::fmt::Display for Step {
     }
 }
 
-/// Runs the command of a step as often as the step says, until all have ended. The first failure cancels the
-/// others.
-///
-/// # Errors
-/// What the first command that did not do what the step expects has printed, or why it could not be run.
-pub(super) async fn run_all(runner: Runner, client: Client, step: Step) -> Result<(), String> {
-    let mut running = JoinSet::new();
-    for number in 1..=step.times {
-        running.spawn(run(runner.clone(), client.clone(), step.command.clone(), number));
-    }
-    let all = async {
-        while let Some(ended) = running.join_next().await {
-            judge(ended.unwrap_or_else(|error| Err(error.to_string())), step.fails_with.as_deref())?;
+/// What the commands of a run need.
+#[derive(Clone)]
+pub(super) struct Commands {
+    pub(super) runner: Runner,
+    pub(super) shell: Option<Shell>,
+    pub(super) client: Client,
+    pub(super) seed: u64,
+    /// The duration of the scenario.
+    pub(super) duration: Duration,
+}
+
+/// How a step has ended.
+#[derive(Debug, Default)]
+pub(super) struct StepResult {
+    /// How it differs from what the scenario expects.
+    pub(super) problem: Option<String>,
+    pub(super) output: String,
+    pub(super) is_killed: bool,
+}
+
+impl Commands {
+    /// Runs the command of a step as often as the step says, until all have ended. The first failure cancels the others.
+    pub(super) async fn run_step(self, step: Step) -> StepResult {
+        let mut running = JoinSet::new();
+        for number in 1..=step.times {
+            let commands = self.clone();
+            let step = step.clone();
+            running.spawn(async move {
+                let mut output = String::new();
+                (commands.run(&step, number, &mut output).await, output)
+            });
         }
-        Ok(())
-    };
-    tokio::time::timeout(step.killed_after.unwrap_or(Duration::MAX), all).await.unwrap_or(Ok(()))
+        let mut all = StepResult::default();
+        while all.problem.is_none()
+            && let Some(ended) = running.join_next().await
+        {
+            let (result, output) =
+                ended.unwrap_or_else(|error| (Err(CommandError::Io(error.into())), String::new()));
+            if matches!(result, Err(CommandError::TimedOut)) && step.killed_after.is_some() {
+                all.is_killed = true;
+            } else {
+                all.problem = problem(result, &output, step.fails_with.as_deref());
+            }
+            all.output += &output;
+        }
+        all
+    }
+
+    async fn run(&self, step: &Step, number: u32, output: &mut String) -> Result<(), CommandError> {
+        let numbered = |text: &String| text.replace("{n}", &number.to_string());
+        // `{n}` can be part of a script, as in `${n}`.
+        let own_text = |text: &String| if step.times > 1 { numbered(text) } else { text.clone() };
+        let default = if step.role == StepRole::Check {
+            CHECK_TIMEOUT
+        } else {
+            self.duration.saturating_sub(step.at) + GRACE
+        };
+        let timeout = step.killed_after.or(step.within).unwrap_or(default);
+        let client = &self.client;
+        let words = match &step.command {
+            Command::Shell(line) => {
+                let shell =
+                    self.shell.as_ref().ok_or(ChaosError::Invalid("this run has no access to the host"))?;
+                return shell.run(&own_text(line), timeout, output).await;
+            }
+            Command::Exec { machines, words } => {
+                let rng = Seed::new(self.seed).child(&format!("step {number} at {:?}", step.at));
+                return own_command::exec(
+                    client,
+                    machines,
+                    words.iter().map(own_text).collect(),
+                    timeout,
+                    rng,
+                    output,
+                )
+                .await;
+            }
+            Command::Other(words) => words.iter().map(numbered).collect(),
+            Command::Deploy { app } => vec!["deploy".into(), app.to_string()],
+            Command::Machines { verb, app, region } => {
+                let machines = client.with_timeout(CALL_TIMEOUT).seen_machines().await?;
+                let is_selected = |machine: &&SeenMachineJson| {
+                    machine.app.as_ref() == Some(app) && region.is_none_or(|region| region == machine.region)
+                };
+                let ids: Vec<String> =
+                    machines.iter().filter(is_selected).map(|machine| machine.id.to_string()).collect();
+                if ids.is_empty() {
+                    return Err(CommandError::Refused(no_machines(
+                        app,
+                        region.map(|region| region.to_string()),
+                    )));
+                }
+                let mut words = vec!["machines".into(), verb.clone(), "--app".into(), app.to_string()];
+                words.extend((verb == "destroy").then(|| "--force".into()));
+                words.extend(ids);
+                words
+            }
+        };
+        // Dropping the future cancels the command.
+        let cancellation = CancellationToken::new();
+        let cancelled = cancellation.clone();
+        let _cancels_on_drop = cancellation.drop_guard();
+        let runner = self.runner.clone();
+        let running = spawn_blocking(move || runner(&words, cancelled));
+        // A command of `skein` has timeouts of its own.
+        let ended = tokio::time::timeout(step.killed_after.unwrap_or(Duration::MAX), running).await;
+        ended
+            .map_err(|_| CommandError::TimedOut)?
+            .map_err(std::io::Error::from)?
+            .map_err(CommandError::Refused)
+    }
 }
 
 /// Compares the result of a command with what the scenario expects.
-fn judge(result: Result<(), String>, fails_with: Option<&str>) -> Result<(), String> {
+fn problem(result: Result<(), CommandError>, output: &str, fails_with: Option<&str>) -> Option<String> {
     match (result, fails_with) {
-        (Ok(()), Some(_)) => Err("it succeeded".into()),
-        (Err(error), Some(words)) if error.contains(words) => Ok(()),
-        (result, _) => result,
+        (Ok(()), None) => None,
+        (Ok(()), Some(_)) => Some("it succeeded".into()),
+        (Err(CommandError::Exit(_)), Some(words)) if output.contains(words) => None,
+        (Err(error), Some(words)) if error.to_string().contains(words) => None,
+        (Err(error), _) => Some(error.to_string()),
     }
-}
-
-async fn run(runner: Runner, client: Client, command: Command, number: u32) -> Result<(), String> {
-    let words = match &command {
-        Command::Other(words) => words.iter().map(|word| word.replace("{n}", &number.to_string())).collect(),
-        Command::Deploy { app } => vec!["deploy".into(), app.to_string()],
-        Command::Machines { verb, app, region } => {
-            let machines =
-                client.with_timeout(CALL_TIMEOUT).seen_machines().await.map_err(|error| error.to_string())?;
-            let is_selected = |machine: &&SeenMachineJson| {
-                machine.app.as_ref() == Some(app) && region.is_none_or(|region| region == machine.region)
-            };
-            let ids: Vec<String> =
-                machines.iter().filter(is_selected).map(|machine| machine.id.to_string()).collect();
-            if ids.is_empty() {
-                return Err(no_machines(app, region.map(|region| region.to_string())));
-            }
-            let mut words = vec!["machines".into(), verb.clone(), "--app".into(), app.to_string()];
-            words.extend((verb == "destroy").then(|| "--force".into()));
-            words.extend(ids);
-            words
-        }
-    };
-    // Dropping the future cancels the command.
-    let cancellation = CancellationToken::new();
-    let cancelled = cancellation.clone();
-    let _cancels_on_drop = cancellation.drop_guard();
-    let ended = spawn_blocking(move || runner(&words, cancelled)).await;
-    ended.unwrap_or_else(|error| Err(error.to_string()))
 }
 
 fn no_machines(app: &AppName, region: Option<String>) -> String {
@@ -107,12 +183,14 @@ mod tests {
 
     #[test]
     fn command_that_must_fail_is_judged_by_its_error() {
-        let refused = || Err("there is no node nrt".to_owned());
-        assert_eq!(judge(refused(), Some("no node nrt")), Ok(()));
-        assert_eq!(judge(refused(), Some("drain it first")), refused());
-        assert_eq!(judge(refused(), None), refused());
-        assert_eq!(judge(Ok(()), Some("no node")), Err("it succeeded".into()));
-        assert_eq!(judge(Ok(()), None), Ok(()));
+        let refused = || Err(CommandError::Refused("there is no node nrt".to_owned()));
+        assert_eq!(problem(refused(), "", Some("no node nrt")), None);
+        assert_eq!(problem(refused(), "", Some("drain it first")).unwrap(), "there is no node nrt");
+        assert_eq!(problem(refused(), "", None).unwrap(), "there is no node nrt");
+        assert_eq!(problem(Ok(()), "", Some("no node")).unwrap(), "it succeeded");
+        assert_eq!(problem(Ok(()), "", None), None);
+        assert_eq!(problem(Err(CommandError::Exit(1)), "it is read-only", Some("read-only")), None);
+        assert!(problem(Err(CommandError::TimedOut), "it is read-only", Some("read-only")).is_some());
     }
 
     #[tokio::test]
@@ -124,12 +202,14 @@ mod tests {
             at: Duration::ZERO,
             command: Command::Other(words),
             times: 3,
+            role: StepRole::Step,
             fails_with: None,
             killed_after: None,
             within: None,
         };
         let client = Client::internal("", "");
-        run_all(runner, client, step).await.unwrap();
+        let commands = Commands { runner, shell: None, client, seed: 1, duration: Duration::ZERO };
+        assert_eq!(commands.run_step(step).await.problem, None);
         let mut numbers: Vec<String> = numbers.try_iter().collect();
         numbers.sort_unstable();
         assert_eq!(numbers, ["a1", "a2", "a3"]);

@@ -285,7 +285,7 @@ fn command_that_takes_longer_than_its_limit_fails_the_run() {
         let mut observed = Observed::new("[[step]]\nat = '1s'\nrun = 'deploy hello'\nwithin = '2s'\n");
         observed.request(500, None);
         let (index, _) = observed.state.on_step(at(1_000), &observed.scenario.steps[0]);
-        observed.state.on_step_ended(index, at(1_000 + took_ms), Ok(()));
+        observed.state.on_step_ended(index, at(1_000 + took_ms), Default::default());
         broken(&observed.end())
     };
     assert_eq!(broken_after(2_000), [""; 0]);

@@ -28,7 +28,7 @@ const LONGEST_DISAGREEMENT: Duration = Duration::from_secs(20);
 enum Event {
     Injected(usize, Result<ActiveJson, String>),
     Healed(usize, Result<(), String>),
-    StepEnded(usize, Result<(), String>),
+    StepEnded(usize, step::StepResult),
     Explained(FailureRef, Explained),
 }
 
@@ -58,7 +58,9 @@ pub(super) async fn play(
     let mut load_is_over = false;
     loop {
         let is_late = began.elapsed() > context.scenario.duration + LONGEST_DISAGREEMENT;
-        if load_is_over && timeline.is_over() && (is_late || !state.awaits_agreement()) {
+        // Loads that are commands may end early, and the app still gets its time to recover before the checks.
+        let has_lasted = !context.scenario.loads.is_empty() || began.elapsed() >= context.scenario.duration;
+        if has_lasted && load_is_over && timeline.is_over() && (is_late || !state.awaits_agreement()) {
             return;
         }
         let entries: Vec<TimelineEntry> = tokio::select! {
@@ -83,6 +85,22 @@ pub(super) async fn play(
             }
         };
         entries.into_iter().for_each(|entry| display(RunProgress::TimelineEntry(entry)));
+    }
+}
+
+/// Runs the final checks, one after the other.
+pub(super) async fn run_checks(
+    context: &Context<'_>,
+    state: &mut RunState,
+    display: &mut dyn FnMut(RunProgress),
+) {
+    for check in &context.scenario.checks {
+        let (index, entry) = state.on_step(context.began.elapsed(), check);
+        display(RunProgress::TimelineEntry(entry));
+        let result = context.commands().run_step(check.clone()).await;
+        if let Some(entry) = state.on_step_ended(index, context.began.elapsed(), result) {
+            display(RunProgress::TimelineEntry(entry));
+        }
     }
 }
 
@@ -152,8 +170,7 @@ impl<'a> Timeline<'a> {
             }
             Planned::Step(step) => {
                 let (index, entry) = state.on_step(at, step);
-                let runner = self.context.options.runner.clone();
-                let result = step::run_all(runner, client, step.clone());
+                let result = self.context.commands().run_step(step.clone());
                 self.tasks.spawn(async move { Event::StepEnded(index, result.await) });
                 Some(entry)
             }

@@ -9,8 +9,7 @@ use skein_testbed::NodeSpec;
 
 use super::{AppSpec, Expect, Load, Scenario, Step, TimedFault};
 use crate::fault::Fault;
-use crate::place::LEADER;
-use crate::rules::rules;
+use crate::place::{self, RANDOM};
 
 /// What was read, with the positions that later checks need.
 pub(super) struct Parts {
@@ -18,9 +17,9 @@ pub(super) struct Parts {
     pub(super) loads: Vec<(Load, Range<usize>)>,
     pub(super) faults: Vec<(TimedFault, Range<usize>)>,
     pub(super) steps: Vec<(Step, Range<usize>)>,
+    pub(super) checks: Vec<(Step, Range<usize>)>,
     pub(super) expect: Expect,
     pub(super) expect_span: Range<usize>,
-    pub(super) duration: Option<(Duration, Range<usize>)>,
 }
 
 /// The cluster lacks regions or nodes that the scenario needs.
@@ -42,7 +41,7 @@ pub fn fits(scenario: &Scenario, nodes: &[NodeSpec]) -> Result<(), MissingRegion
     Err(MissingRegions { needed: names(&scenario.cluster.nodes), present: names(nodes) })
 }
 
-/// Reports impossible times, unknown places, writes that can't be counted, and faults that exclude each
+/// Reports impossible times, unknown regions, writes that can't be counted, and faults that exclude each
 /// other.
 pub(super) fn report_contradictions(report: &mut Report<'_>, parts: &Parts, duration: Duration) {
     let end = seconds(duration);
@@ -76,6 +75,10 @@ pub(super) fn report_contradictions(report: &mut Report<'_>, parts: &Parts, dura
             );
         }
     }
+    if parts.loads.is_empty() && parts.expect.is_about_requests() && !report.has_errors() {
+        let problem = "is about the requests of a [[load]] with a `rate`, and there is none";
+        report.error(parts.expect_span.clone(), "expect", problem.to_owned());
+    }
     if parts.expect.repeated_requests.is_some() {
         check_writes(report, parts);
     }
@@ -85,19 +88,16 @@ pub(super) fn report_contradictions(report: &mut Report<'_>, parts: &Parts, dura
             let problem = format!("is over at {}, after the end of the scenario at {end}", seconds(over));
             report.error(span.clone(), "fault", problem);
         }
-        if let Err(problem) = check_places(&fault.fault, &parts.nodes) {
-            report.error(span.clone(), "fault.inject", problem);
-        }
     }
     for (step, span) in parts.steps.iter().filter(|(step, _)| step.at > duration) {
         let problem = format!("is {}, after the end of the scenario at {end}", seconds(step.at));
         report.error(span.clone(), "step.at", problem);
     }
     for (index, (later, span)) in parts.faults.iter().enumerate() {
-        for (earlier, _) in &parts.faults[..index] {
-            if let Some(problem) = exclusion(earlier, later) {
-                report.error(span.clone(), "fault", problem);
-            }
+        if let Some(problem) =
+            parts.faults[..index].iter().find_map(|(earlier, _)| exclusion(earlier, later, &parts.nodes))
+        {
+            report.error(span.clone(), "fault", problem);
         }
     }
     for region in parts.expect.served_from.iter().filter(|region| !is_region(region)) {
@@ -148,15 +148,20 @@ fn check_writes(report: &mut Report<'_>, parts: &Parts) {
 }
 
 /// Why `later` can't be injected while `earlier` is active, if both are active at the same time.
-fn exclusion(earlier: &TimedFault, later: &TimedFault) -> Option<String> {
+fn exclusion(earlier: &TimedFault, later: &TimedFault, nodes: &[NodeSpec]) -> Option<String> {
     let healed = earlier.at + earlier.lasts.unwrap_or_default();
     if later.at >= healed && later.at > earlier.at {
         return None;
     }
     let first = &earlier.fault;
     let second = &later.fault;
-    let node = process_of(first).filter(|node| process_of(second) == Some(*node));
-    (first == second || node.is_some()).then(|| {
+    let words = |fault| place::words(process_of(fault).unwrap_or_default()).filter(|word| *word != RANDOM);
+    let overlap = |one: &str, other: &str| {
+        one == other
+            || nodes.iter().any(|node| place::names_node(one, node) && place::names_node(other, node))
+    };
+    let share_a_node = words(first).any(|one| words(second).any(|other| overlap(one, other)));
+    ((first == second && first.node() != Some(RANDOM)) || share_a_node).then(|| {
         format!(
             "`{second}` can't be injected at {}, while `{first}` lasts until {}",
             seconds(later.at),
@@ -182,18 +187,6 @@ fn process_of(fault: &Fault) -> Option<&str> {
         | Fault::Expire { .. }
         | Fault::CrashActor { .. } => None,
     }
-}
-
-/// Checks that the nodes and regions of a fault exist. The error names the existing ones.
-fn check_places(fault: &Fault, nodes: &[NodeSpec]) -> Result<(), String> {
-    if let Some(name) = fault.node().filter(|name| *name != LEADER)
-        && !nodes.iter().any(|node| node.name.as_str() == name)
-    {
-        let known: Vec<&str> = nodes.iter().map(|node| node.name.as_str()).collect();
-        let near = fly_toml::did_you_mean(name, known.iter().copied());
-        return Err(format!("{name:?} is not a node of this cluster, which has {}{near}", known.join(", ")));
-    }
-    rules([fault], nodes).map(drop).map_err(|error| error.to_string())
 }
 
 /// A time in seconds, with as many decimals as it needs.

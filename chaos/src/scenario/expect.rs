@@ -68,6 +68,14 @@ pub struct Percentile {
 }
 
 impl Expect {
+    pub(super) fn is_about_requests(&self) -> bool {
+        self.covers_failures()
+            || self.recovered_within.or(self.p99).is_some()
+            || !self.percentiles.is_empty()
+            || !self.served_from.is_empty()
+            || self.error_codes.is_some()
+    }
+
     /// Whether it says which requests may fail.
     pub(crate) fn covers_failures(&self) -> bool {
         self.failed_requests.is_some() || self.failed_percent.is_some() || !self.statuses.is_empty()

@@ -3,13 +3,19 @@
 //! `table` reads tables with the reader of `fly-toml`, `parse` knows the fields, and `check` finds
 //! contradictions between them. Nothing here does I/O.
 
+mod app;
 mod check;
 mod count;
 mod expect;
 mod library;
+mod load;
+mod names;
 mod parse;
+mod replace;
 mod step;
+mod surroundings;
 mod table;
+mod timing;
 mod types;
 mod value;
 
@@ -17,9 +23,12 @@ pub use check::{MissingRegions, fits};
 pub use count::{Counted, ExpectedCount};
 pub use expect::{Expect, Percentile};
 pub use library::{Builtin, builtin, builtins};
-pub use parse::{MAX_FILE_BYTES, parse};
+pub use names::option;
+pub use parse::{MAX_FILE_BYTES, parse, parse_in};
+pub use surroundings::{AppFile, FileError, ProjectFiles, Surroundings};
 pub use types::{
-    AppSpec, CalledMachine, ClusterSpec, Command, Load, SAMPLE_APP, Scenario, Step, TimedFault, WritesPlace,
+    AppSpec, CalledMachine, ClusterSpec, Command, DeployOptions, Load, SAMPLE_APP, Scenario, StandIn, Step,
+    StepRole, TimedFault, WritesPlace,
 };
 
 #[cfg(test)]

@@ -33,6 +33,10 @@ impl<'t> Table<'_, 't> {
         Some(read)
     }
 
+    pub(super) fn has(&self, key: &str) -> bool {
+        self.fields.get(key).is_some()
+    }
+
     /// Reports a mistake in a field.
     pub(super) fn error(&mut self, key: &str, message: &str) {
         self.report.error(self.span_of(key), &self.fields.path_of(key), message.to_owned());

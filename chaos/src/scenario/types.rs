@@ -1,12 +1,15 @@
 //! A scenario and its parts.
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
 use skein_model::{AppName, NetworkName, RegionCode};
 use skein_testbed::NodeSpec;
 
 use super::expect::Expect;
+use super::surroundings::AppFile;
 use crate::fault::Fault;
 
 /// The app that a scenario uses when it describes none: Skein's sample app.
@@ -20,14 +23,18 @@ pub struct Scenario {
     /// A longer description.
     pub text: Option<String>,
     pub cluster: ClusterSpec,
+    /// The nodes of the cluster, and those that steps add.
+    pub all_nodes: Vec<NodeSpec>,
     /// The apps to deploy. Empty means the sample app, with a Machine for each node.
     pub apps: Vec<AppSpec>,
-    /// The requests. There is always at least one load.
+    /// The requests. Empty if all loads are commands.
     pub loads: Vec<Load>,
     /// The faults, in order of time.
     pub faults: Vec<TimedFault>,
     /// The commands, in order of time.
     pub steps: Vec<Step>,
+    /// The commands that run after the load, one after the other.
+    pub checks: Vec<Step>,
     /// How long the load lasts.
     pub duration: Duration,
     /// What must hold.
@@ -46,45 +53,14 @@ impl Scenario {
         regions
     }
 
-    /// Puts the app `name` in the place of the sample app, in loads, faults and commands.
-    #[must_use]
-    pub fn with_app(mut self, name: &AppName) -> Self {
-        let replace = |app: &mut AppName| {
-            if app.as_str() == SAMPLE_APP {
-                *app = name.clone();
-            }
-        };
-        self.loads.iter_mut().for_each(|load| replace(&mut load.app));
-        for timed in &mut self.faults {
-            match &mut timed.fault {
-                Fault::Machine { machine: word, .. } | Fault::Expire { host: word } => {
-                    replace_sample_app(word, name);
-                }
-                Fault::Kill { .. }
-                | Fault::Pause { .. }
-                | Fault::Restart { .. }
-                | Fault::Restore { .. }
-                | Fault::Clone { .. }
-                | Fault::CrashActor { .. }
-                | Fault::Drain { .. }
-                | Fault::Link { .. }
-                | Fault::AppLink { .. }
-                | Fault::Connections { .. }
-                | Fault::Inside { .. } => {}
-            }
-        }
-        for step in &mut self.steps {
-            match &mut step.command {
-                Command::Machines { app, .. } | Command::Deploy { app } => replace(app),
-                Command::Other(words) => {
-                    // The words after `--` are the command of a Machine.
-                    let arguments = words.iter_mut().take_while(|word| word.as_str() != "--");
-                    arguments.for_each(|word| replace_sample_app(word, name));
-                }
-            }
-        }
-        self.apps.retain(|app| app.name.as_str() != SAMPLE_APP);
-        self
+    /// The first fault that acts between the Machines of apps.
+    pub fn fault_between_apps(&self) -> Option<&Fault> {
+        self.faults.iter().map(|timed| &timed.fault).find(|fault| fault.is_between_apps(&self.all_nodes))
+    }
+
+    /// All commands: steps, loads and final checks.
+    pub fn commands(&self) -> impl Iterator<Item = &Command> {
+        self.steps.iter().chain(&self.checks).map(|step| &step.command)
     }
 }
 
@@ -113,9 +89,37 @@ pub struct AppSpec {
     pub config: String,
     /// Whether it is the sample app, which can keep the ids of the writes that it executes.
     pub is_sample: bool,
+    /// The file that takes the place of `config`. The app runs in its directory.
+    pub file: Option<AppFile>,
+    pub options: DeployOptions,
+    pub stands_for: Option<StandIn>,
+}
+
+/// What `skein deploy` and `skein secrets` get for an app.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct DeployOptions {
+    /// Files with lines `NAME=VALUE`.
+    pub secrets: Vec<PathBuf>,
+    pub command: Vec<String>,
+    pub external: Option<String>,
+    pub flycast: bool,
+}
+
+/// What takes the place of a described app if the user brings a project.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum StandIn {
+    App,
+    Dependency,
 }
 
 impl AppSpec {
+    /// Whether a load can go to it, as far as the scenario tells.
+    pub fn takes_requests(&self) -> bool {
+        self.stands_for != Some(StandIn::Dependency)
+            && !self.options.flycast
+            && self.file.as_ref().is_none_or(|file| file.serves_http)
+    }
+
     /// The same app, which keeps the ids of writes.
     #[must_use]
     pub fn with_writes(mut self, place: &WritesPlace) -> Self {
@@ -203,11 +207,25 @@ pub struct TimedFault {
     pub fault: Fault,
 }
 
-/// A command of `skein` on the time line.
+/// What a command is to its scenario.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum StepRole {
+    /// It changes something, as a fault does.
+    #[default]
+    Step,
+    /// It uses the app.
+    Load,
+    /// It runs after everything else.
+    Check,
+}
+
+/// A command on the time line.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Step {
     /// When it is run.
     pub at: Duration,
+    pub role: StepRole,
     pub command: Command,
     /// How often it is run, all at the same time.
     pub times: u32,
@@ -219,7 +237,7 @@ pub struct Step {
     pub within: Option<Duration>,
 }
 
-/// A command of `skein`.
+/// A command of `skein`, or one of the user.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Command {
     /// `machines VERB APP [REGION]`: changes all Machines of an app, or those in a region.
@@ -235,18 +253,8 @@ pub enum Command {
     /// Any other command, with its arguments as the command line expects them. `{n}` in an argument stands for the
     /// number of the run, from 1, of a command that is run several times.
     Other(Vec<String>),
-}
-
-/// Puts the app `name` in the place of the sample app in a word of a fault or command: the app's name, an option such
-/// as `--app=hello`, or a host name such as `hello.localhost`.
-fn replace_sample_app(word: &mut String, name: &AppName) {
-    for domain in ["", ".localhost", ".flycast", ".internal"] {
-        let before = word.strip_suffix(domain).and_then(|rest| rest.strip_suffix(SAMPLE_APP));
-        let Some(before) = before else { continue };
-        let is_subdomain = !domain.is_empty() && before.ends_with('.');
-        if is_subdomain || matches!(before, "" | "-a" | "-a=" | "--app=") {
-            *word = format!("{before}{name}{domain}");
-            return;
-        }
-    }
+    /// A line for `sh` on this host.
+    Shell(String),
+    /// A command in each started Machine of a place such as `db@lhr`.
+    Exec { machines: String, words: Vec<String> },
 }

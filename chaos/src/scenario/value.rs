@@ -30,6 +30,19 @@ pub(super) fn sentence(value: &Node) -> Result<String, String> {
     }
 }
 
+/// The words of a command line, at least one.
+pub(super) fn words(value: &Node) -> Result<Vec<String>, String> {
+    let words = fly_toml::split_words(&text(value)?).map_err(|error| error.to_string())?;
+    if words.is_empty() { Err("is empty".into()) } else { Ok(words) }
+}
+
+pub(super) fn boolean(value: &Node) -> Result<bool, String> {
+    let Value::Bool(boolean) = value.value else {
+        return Err(format!("is {}, and true or false is needed", kind(value)));
+    };
+    Ok(boolean)
+}
+
 /// A string that `T` can parse.
 pub(super) fn parsed<T: FromStr<Err: Display>>(value: &Node) -> Result<T, String> {
     text(value)?.parse().map_err(|error: T::Err| error.to_string())

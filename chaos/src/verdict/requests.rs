@@ -8,6 +8,9 @@ use crate::units::seconds;
 
 pub(super) fn check(record: &RunRecord) -> Vec<Finding> {
     let RunRecord { expect, traffic, loads, .. } = record;
+    if loads.is_empty() && traffic.sent == 0 {
+        return Vec::new();
+    }
     // No request may fail unless the scenario or its load says otherwise.
     let is_left_to_loads =
         !expect.covers_failures() && loads.iter().any(|load| load.expect.covers_failures());

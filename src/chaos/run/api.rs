@@ -22,10 +22,12 @@ use skein_testbed::{Testbed, refusal};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
+use super::args::ProjectArgs;
 use super::display::LiveDisplay;
 use super::find::{self, Found};
 use super::prepare::{self, Interpreter, RunContext};
-use super::{ListedScenario, RunArgs, list, random_seed, run_one};
+use super::project::Project;
+use super::{ListedScenario, list, random_seed, run_one};
 use crate::ctx::{Ctx, Environment};
 use crate::runtime;
 
@@ -112,24 +114,24 @@ pub(crate) fn router(testbed: Testbed, environment: Environment, interpreter: In
 
 async fn scenarios(State(state): State<Scenarios>) -> Json<Vec<ScenarioJson>> {
     let cluster = state.testbed.describe();
-    let with_problem = |listed: ListedScenario| {
-        let problem = find_builtin(listed.name, None, &cluster, state.interpreter)
-            .err()
-            .map(|error| format!("{error:#}"));
-        ScenarioJson { listed, problem }
-    };
-    Json(list().into_iter().map(with_problem).collect())
+    let mut scenarios = Vec::new();
+    for listed in list() {
+        let found = find_builtin(listed.name, &Project::default(), &cluster, state.interpreter).await;
+        scenarios.push(ScenarioJson { listed, problem: found.err().map(|error| format!("{error:#}")) });
+    }
+    Json(scenarios)
 }
 
 /// Returns a built-in scenario if it fits the cluster. Callers of the API can't name files.
-fn find_builtin(
+async fn find_builtin(
     name: &str,
-    app: Option<&AppName>,
+    project: &Project,
     cluster: &ClusterJson,
     interpreter: Interpreter,
 ) -> anyhow::Result<Found> {
-    let found = find::built_in(builtin(name).ok_or_else(|| find::unknown(name))?)?.with_app(app);
-    prepare::check(&found.scenario, None, Some(cluster), interpreter)?;
+    let found = find::built_in(builtin(name).ok_or_else(|| find::unknown(name))?)?.with_project(project);
+    prepare::check(&found.scenario, project, Some(cluster), interpreter)?;
+    prepare::check_isolation(&found.scenario, Some(cluster)).await?;
     Ok(found)
 }
 
@@ -164,35 +166,29 @@ async fn start(State(state): State<Scenarios>, body: Result<Json<StartJson>, Jso
         Err(error) => return refusal(StatusCode::BAD_REQUEST, &error.body_text()),
     };
     let cluster = state.testbed.describe();
-    let found = match find_builtin(&scenario, app.as_ref(), &cluster, state.interpreter) {
-        Ok(found) => found,
+    let prepared = async {
+        let ctx = Ctx {
+            context: None,
+            json: false,
+            cluster: Some(cluster.name.clone()),
+            environment: state.environment.clone(),
+        };
+        let context =
+            RunContext::new(ProjectArgs { app, ..ProjectArgs::default() }, ctx, state.interpreter).await?;
+        anyhow::Ok((find_builtin(&scenario, &context.project, &cluster, state.interpreter).await?, context))
+    };
+    let (found, context) = match prepared.await {
+        Ok(prepared) => prepared,
         Err(error) => return refusal(StatusCode::UNPROCESSABLE_ENTITY, &format!("{error:#}")),
     };
     let seed = seed.unwrap_or_else(random_seed);
     let Some(stop) = state.latest.begin_run(&found, seed) else {
         return refusal(StatusCode::CONFLICT, "a scenario is running on this cluster; wait until it ends");
     };
-    let args = RunArgs { scenario, app, ..RunArgs::default() };
-    let ctx = Ctx {
-        context: None,
-        json: false,
-        cluster: Some(cluster.name.clone()),
-        environment: state.environment.clone(),
-    };
     let mut display = state.latest.clone();
-    let interpreter = state.interpreter;
     // A thread of its own: the load must not delay the testbed's API, which the run observes.
     let spawned = std::thread::Builder::new().name("scenario".into()).spawn(move || {
         let run = || {
-            let home = ctx.state_root()?;
-            let context = RunContext {
-                args: &args,
-                running: Some(&cluster),
-                upgrade_from: None,
-                home,
-                ctx: &ctx,
-                interpreter,
-            };
             let stopped = pin!(stop.cancelled());
             runtime::single_thread()?.block_on(run_one(&context, &found, seed, stopped, &mut display))
         };

@@ -42,6 +42,14 @@ pub(super) fn title(found: &Found, seed: u64) {
 /// Prints the heading of the time line: the cluster, the load and the columns.
 fn heading(scenario: &Scenario, cluster: &ClusterJson) {
     let nodes: Vec<&str> = cluster.nodes.iter().map(|node| node.name.as_str()).collect();
+    if scenario.loads.is_empty() {
+        return note(&format!(
+            "cluster {} with {}, for {} s\n",
+            cluster.name,
+            nodes.join(", "),
+            scenario.duration.as_secs_f64()
+        ));
+    }
     let rate: f64 = scenario.loads.iter().map(|load| load.rate).sum();
     note(&format!(
         "cluster {} with {}; {rate} requests/s for {} s\n",

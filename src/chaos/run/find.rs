@@ -1,12 +1,14 @@
 //! Finds scenarios by name or as files.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, anyhow, bail};
-use skein_chaos::{Builtin, MAX_FILE_BYTES, Scenario, builtin, builtins, parse_scenario};
-use skein_model::AppName;
+use skein_chaos::{
+    Builtin, MAX_FILE_BYTES, Scenario, Surroundings, builtin, builtins, parse_scenario, parse_scenario_in,
+};
 
-use crate::out;
+use super::project::{Project, ScenarioDirectory};
+use crate::{out, text};
 
 /// A scenario and how it was named.
 #[derive(Debug, Clone)]
@@ -15,28 +17,38 @@ pub(super) struct Found {
     /// The argument that names it again.
     pub(super) argument: String,
     pub(super) scenario: Scenario,
+    /// The directory of its file; `None` for a built-in one.
+    pub(super) directory: Option<PathBuf>,
 }
 
 impl Found {
-    /// Puts `app` in the place of the sample app.
-    pub(super) fn with_app(self, app: Option<&AppName>) -> Self {
-        match app {
+    /// Puts the tested app in the place of the sample app.
+    fn with_app(self, project: &Project) -> Self {
+        match &project.tested {
             Some(app) => Self { scenario: self.scenario.with_app(app), ..self },
             None => self,
         }
     }
+
+    /// Also replaces the apps that stand for the tested one and its dependencies.
+    pub(super) fn with_project(self, project: &Project) -> Self {
+        let Some(app) = &project.tested else { return self };
+        Self { scenario: self.scenario.with_app(app).with_project(app, &project.dependencies), ..self }
+    }
 }
 
-pub(super) fn scenarios(argument: &str) -> anyhow::Result<Vec<Found>> {
+pub(super) fn scenarios(argument: &str, project: &Project) -> anyhow::Result<Vec<Found>> {
     if argument == "all" {
-        return builtins().iter().map(built_in).collect();
+        // An app without known dependencies may have none, and their faults would then not happen.
+        let replace = if project.dependencies.is_empty() { Found::with_app } else { Found::with_project };
+        return builtins().iter().map(|builtin| Ok(replace(built_in(builtin)?, project))).collect();
     }
     if let Some(found) = builtin(argument) {
-        return Ok(vec![built_in(found)?]);
+        return Ok(vec![built_in(found)?.with_project(project)]);
     }
     let path = Path::new(argument);
     if path.extension().is_some_and(|extension| extension == "toml") || argument.contains('/') {
-        return Ok(vec![file(path)?]);
+        return Ok(vec![file(path, project)?.with_project(project)]);
     }
     bail!("{}, and a file is given as ./{argument}.toml", unknown(argument))
 }
@@ -52,20 +64,28 @@ pub(super) fn built_in(builtin: &Builtin) -> anyhow::Result<Found> {
     let scenario = parse_scenario(builtin.text);
     let scenario =
         scenario.map_err(|_| anyhow!("invariant: built-in scenarios are valid: {}", builtin.file))?;
-    Ok(Found { name: builtin.name.to_owned(), argument: builtin.name.to_owned(), scenario })
+    Ok(Found { name: builtin.name.to_owned(), argument: builtin.name.to_owned(), scenario, directory: None })
 }
 
-fn file(path: &Path) -> anyhow::Result<Found> {
+fn file(path: &Path, project: &Project) -> anyhow::Result<Found> {
     let shown = path.display().to_string();
     let size = std::fs::metadata(path).with_context(|| format!("read {shown}"))?.len();
     if size > MAX_FILE_BYTES {
         bail!("{shown} has {size} bytes; a scenario has {MAX_FILE_BYTES} at most");
     }
-    let text = std::fs::read_to_string(path).with_context(|| format!("read {shown}"))?;
-    let scenario = parse_scenario(&text).map_err(|diagnostics| {
+    let text = text::read_file(path)
+        .with_context(|| format!("read {shown}"))?
+        .with_context(|| format!("{shown} is gone"))?;
+    let directory = ScenarioDirectory(std::path::absolute(path)?.with_file_name(""));
+    let surroundings = Surroundings {
+        files: Some(&directory),
+        apps: Some(project.names.clone()),
+        replaces_sample_app: project.tested.is_some(),
+    };
+    let scenario = parse_scenario_in(&text, &surroundings).map_err(|diagnostics| {
         out::note(fly_toml::render(&shown, &text, &diagnostics).trim_end());
         anyhow!("{shown} is not a valid scenario; its mistakes are listed above")
     })?;
     let name = path.file_stem().map_or_else(|| shown.clone(), |name| name.to_string_lossy().into_owned());
-    Ok(Found { name, argument: shown, scenario })
+    Ok(Found { name, argument: shown, scenario, directory: Some(directory.0) })
 }

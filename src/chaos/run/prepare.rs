@@ -4,28 +4,31 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use anyhow::{Context as _, anyhow, bail};
+use anyhow::{Context as _, anyhow, bail, ensure};
 use skein_api_types::ClusterJson;
-use skein_chaos::{
-    AppSpec, Command, Load, RunOptions, RunRecord, Runner, SAMPLE_APP, Scenario, WritesPlace, fits,
-};
+use skein_chaos::{ChaosError, Command, RunOptions, RunRecord, Runner, SAMPLE_APP, Scenario, Shell, fits};
+use skein_clock as clock;
+use skein_machine::OWN_PROGRAM;
+use skein_machine::isolation::choose;
 use skein_model::AppName;
-use skein_model::isolation::IsolationChoice;
-use skein_testbed::{Home, Latency, NodeSpec, Progress};
+use skein_model::isolation::{Isolation, IsolationChoice};
+use skein_testbed::{ClusterDir, Home, Latency, NodeSpec, Progress};
 use tokio_util::sync::CancellationToken;
 
-use super::RunArgs;
+use super::args::ProjectArgs;
+use super::deploys::{self, WritesDirectory};
 use super::display::LiveDisplay;
 use super::find::Found;
+use super::project::Project;
 use crate::ctx::{Ctx, testbed_client};
-use crate::deploy::{self, Deploy, Placement};
-use crate::up::{EmbeddedCluster, EmbeddedOptions};
-use crate::{apps, config, out};
+use crate::deploy::{self, Deploy};
+use crate::out;
+use crate::text::shell_word;
+use crate::up::{EmbeddedCluster, EmbeddedOptions, environment, prepare_process};
 
 /// The name of the clusters that scenarios run on.
 const CLUSTER_NAME: &str = "chaos";
-/// The organization of the apps of scenarios.
-const ORG: &str = "personal";
+const NOT_DESCRIBED: &str = "the scenario does not describe the app: add an [[app]] with this name";
 
 /// Checks and runs the command lines of a scenario's steps. `main` provides it, because only it knows all commands.
 #[derive(Clone, Copy)]
@@ -35,28 +38,20 @@ pub(crate) struct Interpreter {
 }
 
 /// The settings that all scenarios of a command share.
-pub(super) struct RunContext<'a> {
-    pub(super) args: &'a RunArgs,
+pub(super) struct RunContext {
+    args: ProjectArgs,
+    pub(super) project: Project,
     /// The running cluster that `--cluster` names.
-    pub(super) running: Option<&'a ClusterJson>,
+    pub(super) running: Option<ClusterJson>,
     /// The absolute path of the binary that `--upgrade-from` names.
-    pub(super) upgrade_from: Option<&'a Path>,
-    /// The directory for the state of clusters.
-    pub(super) home: PathBuf,
-    pub(super) ctx: &'a Ctx,
-    pub(super) interpreter: Interpreter,
-}
-
-/// The app that a `fly.toml` names.
-pub(super) fn app_name(path: &Path) -> anyhow::Result<AppName> {
-    let file = config::load_valid(path)?;
-    let name =
-        file.app.with_context(|| format!("{} names no app; write app = \"…\" at its top", path.display()))?;
-    Ok(name.parse()?)
+    upgrade_from: Option<PathBuf>,
+    home: Home,
+    ctx: Ctx,
+    interpreter: Interpreter,
 }
 
 /// The absolute path of the binary that `--upgrade-from` names.
-pub(super) fn earlier_program(path: &Path) -> anyhow::Result<PathBuf> {
+fn earlier_program(path: &Path) -> anyhow::Result<PathBuf> {
     let context = || format!("--upgrade-from {}", path.display());
     let program = path.canonicalize().with_context(context)?;
     let metadata = program.metadata().with_context(context)?;
@@ -69,95 +64,106 @@ pub(super) fn earlier_program(path: &Path) -> anyhow::Result<PathBuf> {
 /// Checks that a scenario fits the cluster and the apps, and that its commands are valid.
 pub(super) fn check(
     scenario: &Scenario,
-    own_app: Option<&AppName>,
+    project: &Project,
     running: Option<&ClusterJson>,
     interpreter: Interpreter,
 ) -> anyhow::Result<()> {
+    let is_deployed = |app: &AppName| {
+        project.apps.iter().any(|known| known.name == *app)
+            || scenario.apps.iter().any(|known| known.name == *app)
+            || (running.is_none()
+                && project.apps.is_empty()
+                && scenario.apps.is_empty()
+                && app.as_str() == SAMPLE_APP)
+    };
     if let Some(cluster) = running {
         let nodes =
             cluster.nodes.iter().map(|node| NodeSpec { name: node.name.clone(), region: node.region });
         fits(scenario, &nodes.collect::<Vec<_>>()).map_err(|error| {
             anyhow!("{error}; without --cluster {} it gets a cluster of its own", cluster.name)
         })?;
-    } else {
-        // The app of a load is the sample app, the one of --config, or one that the scenario describes.
-        let is_known = |app: &AppName| {
-            own_app == Some(app)
-                || scenario.apps.iter().any(|known| known.name == *app)
-                || (own_app.is_none() && scenario.apps.is_empty() && app.as_str() == SAMPLE_APP)
-        };
-        if let Some(load) = scenario.loads.iter().find(|load| !is_known(&load.app)) {
-            bail!(
-                "its load goes to the app {}, which it does not describe: add an [[app]] with this name, or give the \
-                 app's fly.toml with --config",
-                load.app
-            );
-        }
     }
-    for step in &scenario.steps {
-        let context = || format!("the command `{}` of a [[step]]", step.command);
-        match &step.command {
+    for command in scenario.commands() {
+        let context = || format!("the command `{command}` of a [[step]]");
+        match command {
             Command::Other(words) => {
                 let mut first: Vec<String> = words.iter().map(|word| word.replace("{n}", "1")).collect();
                 // The name of an app stands for its file.
                 if matches!(&first[..], [deploy, app, ..] if deploy == "deploy" && !app.starts_with('-')) {
+                    ensure!(is_deployed(&first[1].parse()?), "{}: {NOT_DESCRIBED}", context());
                     first.insert(1, "--app".to_owned());
                 }
                 (interpreter.check)(&first).with_context(context)?;
             }
-            Command::Deploy { app } => {
-                let is_deployed = own_app == Some(app)
-                    || scenario.apps.iter().any(|known| known.name == *app)
-                    || (running.is_none() && scenario.sample_app().is_some_and(|sample| sample.name == *app));
-                if !is_deployed {
-                    bail!(
-                        "{}: the scenario does not describe the app: add an [[app]] with this name",
-                        context()
-                    );
-                }
-            }
-            Command::Machines { .. } => {}
+            Command::Deploy { app } => ensure!(is_deployed(app), "{}: {NOT_DESCRIBED}", context()),
+            Command::Machines { .. } | Command::Shell(_) | Command::Exec { .. } => {}
         }
     }
     Ok(())
 }
 
-/// The command that deploys an app again: one that the scenario describes, or else the user's own.
-fn deploy_words(
-    directory: &Path,
-    app: &str,
-    options: &[String],
-    own: Option<&(PathBuf, Vec<String>)>,
-) -> Vec<String> {
-    let described = directory.join(format!("{app}.toml"));
-    let (config, command) = match own {
-        Some((config, command)) if !described.exists() => (config.clone(), command.clone()),
-        Some(_) | None => (described, Vec::new()),
-    };
-    let words = ["deploy".to_owned(), "--config".to_owned(), config.display().to_string()];
-    let command =
-        std::iter::once("--".to_owned()).chain(command).filter(|_| options.iter().all(|word| word != "--"));
-    words.into_iter().chain(options.iter().cloned()).chain(command).collect()
+/// Checks that the isolation of Machines can carry out the faults of a scenario.
+pub(super) async fn check_isolation(
+    scenario: &Scenario,
+    running: Option<&ClusterJson>,
+) -> anyhow::Result<()> {
+    let Some(fault) = scenario.fault_between_apps() else { return Ok(()) };
+    if is_portable(scenario, running).await? {
+        Err(ChaosError::Portable).context(format!("`{fault}`"))
+    } else {
+        Ok(())
+    }
 }
 
-impl RunContext<'_> {
+pub(super) async fn is_portable(scenario: &Scenario, running: Option<&ClusterJson>) -> anyhow::Result<bool> {
+    if let Some(cluster) = running {
+        return Ok(cluster.isolation == "portable");
+    }
+    let chosen = choose(isolation(scenario), OWN_PROGRAM.as_ref()).await;
+    Ok(chosen.map_err(|error| anyhow!("{error}; {}", error.remedy()))?.isolation == Isolation::Portable)
+}
+
+fn isolation(scenario: &Scenario) -> IsolationChoice {
+    match scenario.cluster.isolation.as_str() {
+        "netns" => IsolationChoice::Netns,
+        "portable" => IsolationChoice::Portable,
+        _ => IsolationChoice::Auto,
+    }
+}
+
+impl RunContext {
+    /// Checks the options, and reads the files that they name.
+    pub(super) async fn new(args: ProjectArgs, ctx: Ctx, interpreter: Interpreter) -> anyhow::Result<Self> {
+        let upgrade_from = args.upgrade_from.as_deref().map(earlier_program).transpose()?;
+        let running = ctx.cluster.is_some().then(|| ctx.testbed()).transpose()?;
+        args.check(running.is_some())?;
+        let project = Project::read(&args, running.as_ref()).await?;
+        if running.is_none() {
+            prepare_process()?;
+        }
+        Ok(Self {
+            args,
+            project,
+            running,
+            upgrade_from,
+            home: Home::new(ctx.state_root()?),
+            ctx,
+            interpreter,
+        })
+    }
+
     pub(super) async fn launch(&self, scenario: &Scenario) -> anyhow::Result<EmbeddedCluster> {
-        let isolation = match scenario.cluster.isolation.as_str() {
-            "netns" => IsolationChoice::Netns,
-            "portable" => IsolationChoice::Portable,
-            _ => IsolationChoice::Auto,
-        };
         let options = EmbeddedOptions {
             name: CLUSTER_NAME,
             nodes: scenario.cluster.nodes.clone(),
             latency: if scenario.cluster.real_latency { Latency::Real } else { Latency::None },
-            isolation,
-            upgrade_from: self.upgrade_from.map(Path::to_owned),
+            isolation: isolation(scenario),
+            upgrade_from: self.upgrade_from.clone(),
             otlp: self.args.otlp.clone(),
             // The time line of the run shows the faults of nodes instead.
             progress: Progress::new(|_| {}),
         };
-        EmbeddedCluster::launch(&Home::new(self.home.clone()), options).await
+        EmbeddedCluster::launch(&self.home, options).await
     }
 
     /// Deploys the apps of a scenario and runs it.
@@ -165,168 +171,109 @@ impl RunContext<'_> {
         &self,
         own: Option<&EmbeddedCluster>,
         cluster: &ClusterJson,
-        scenario: &Scenario,
-        options: RunOptions,
+        found: &Found,
+        seed: u64,
+        scratch_app: AppName,
         display: &mut dyn LiveDisplay,
     ) -> anyhow::Result<RunRecord> {
-        // A running cluster has the sample app already.
-        let sample_app = own.and_then(|_| scenario.sample_app());
+        let scenario = &found.scenario;
+        let dir = self.home.cluster(&cluster.name.parse()?);
         let writes = WritesDirectory::new(scenario, cluster)?;
-        let described = scenario.apps.iter().chain(&sample_app).cloned().map(|app| match &writes {
-            Some(writes) if app.is_sample => app.with_writes(&writes.place),
-            Some(_) | None => app,
-        });
-        let described = described.map(|app| self.prepare_deploy(&app, cluster, scenario));
-        let mut deploys: Vec<Deploy> = described.collect::<anyhow::Result<_>>()?;
-        if let Some(config) = &self.args.config {
-            let deploy = deploy_to(config.clone(), Placement::EachNode)?;
-            deploys.push(Deploy { command: self.args.command.clone(), ..deploy });
-        }
-        create_apps_with_networks(scenario, cluster).await?;
-        // The messages of a deploy are of interest only for the user's own app.
-        let muted = self.args.config.is_none().then(out::mute);
-        match own {
-            Some(own) => {
-                for deploy in deploys {
-                    own.deploy(deploy).await?;
-                }
-            }
-            None => {
-                let client = testbed_client(cluster)?;
-                for deploy in deploys {
-                    deploy::deploy(&client, deploy).await?;
-                }
+        let deploys = self.deploys(scenario, &dir, writes.as_ref())?;
+        deploys::create_apps_with_networks(scenario, cluster).await?;
+        // The messages of a deploy are of interest only for the user's own apps.
+        let has_own_apps =
+            !self.project.apps.is_empty() || scenario.apps.iter().any(|app| app.file.is_some());
+        let muted = (!has_own_apps).then(out::mute);
+        for deploy in deploys.iter().cloned() {
+            match own {
+                Some(own) => drop(own.deploy(deploy).await?),
+                None => drop(deploy::deploy(&testbed_client(cluster)?, deploy).await?),
             }
         }
         drop(muted);
+        let options = RunOptions {
+            scenario: found.name.clone(),
+            seed,
+            repeat: self.repeat(&found.argument, seed),
+            runner: self.runner(cluster, deploys),
+            shell: self.shell(found, cluster, &dir).await?,
+            time_text: clock::rfc3339,
+            began_ms: clock::unix_ms(),
+            scratch_app,
+        };
         display.begin(scenario, cluster);
-        let record =
-            skein_chaos::run(cluster, scenario, options, &mut |progress| display.progress(progress)).await?;
-        drop(writes);
-        Ok(record)
+        Ok(skein_chaos::run(cluster, scenario, options, &mut |progress| display.progress(progress)).await?)
     }
 
-    /// Runs the commands of scenarios in this process.
-    pub(super) fn runner(&self, cluster: &ClusterJson) -> Runner {
+    /// The first deploys: those that the scenario describes, and then those of the command line.
+    fn deploys(
+        &self,
+        scenario: &Scenario,
+        dir: &ClusterDir,
+        writes: Option<&WritesDirectory>,
+    ) -> anyhow::Result<Vec<Deploy>> {
+        let mut apps = scenario.apps.clone();
+        // A running cluster has the sample app already.
+        if self.running.is_none() && self.project.apps.is_empty() {
+            apps.extend(scenario.sample_app());
+        }
+        let mut deploys = Vec::new();
+        for app in apps {
+            let app = match writes {
+                Some(writes) if app.is_sample => app.with_writes(&writes.place),
+                Some(_) | None => app,
+            };
+            deploys.push(deploys::of_described(&app, scenario, dir)?);
+        }
+        deploys.extend(deploys::of_command_line(&self.project.apps, &self.args.command)?);
+        Ok(deploys)
+    }
+
+    /// Runs the scenario's commands of `skein` in this process.
+    fn runner(&self, cluster: &ClusterJson, deploys: Vec<Deploy>) -> Runner {
         let ctx = Ctx {
             context: None,
             json: false,
             cluster: Some(cluster.name.clone()),
             environment: self.ctx.environment.clone(),
         };
-        let directory = self.config_directory(cluster);
-        let own = self.args.config.clone().map(|config| (config, self.args.command.clone()));
         let run = self.interpreter.run;
         Arc::new(move |words, cancellation| {
-            let result = match words {
-                [deploy, app, options @ ..] if deploy == "deploy" && !app.starts_with('-') => {
-                    run(&deploy_words(&directory, app, options, own.as_ref()), &ctx, &cancellation)
-                }
-                words => run(words, &ctx, &cancellation),
-            };
-            result.map_err(|error| format!("{error:#}"))
+            run(&deploys::complete(words, &deploys), &ctx, &cancellation)
+                .map_err(|error| format!("{error:#}"))
         })
     }
 
-    /// The directory with the `fly.toml` of each app that the scenario describes.
-    fn config_directory(&self, cluster: &ClusterJson) -> PathBuf {
-        self.home.join(&cluster.name).join("nodes")
-    }
-
-    /// Prepares the deploy of an app that the scenario describes. The app's `fly.toml` is written to the
-    /// cluster's directory.
-    fn prepare_deploy(
+    /// How the scenario's commands on this host run; `None` if it has none.
+    async fn shell(
         &self,
-        app: &AppSpec,
+        found: &Found,
         cluster: &ClusterJson,
-        scenario: &Scenario,
-    ) -> anyhow::Result<Deploy> {
-        let path = self.config_directory(cluster).join(format!("{}.toml", app.name));
-        std::fs::write(&path, &app.config).with_context(|| format!("write {}", path.display()))?;
-        if app.regions.is_empty() && app.machines == 1 {
-            return deploy_to(path, Placement::EachNode);
-        }
-        let regions = if app.regions.is_empty() { scenario.regions() } else { app.regions.clone() };
-        let regions =
-            regions.iter().flat_map(|region| std::iter::repeat_n(region.to_string(), app.machines as usize));
-        deploy_to(path, Placement::Regions(regions.collect()))
-    }
-
-    pub(super) fn repeat(&self, found: &Found, seed: u64) -> String {
-        let mut words = vec!["skein".to_owned()];
-        if let Some(cluster) = self.running {
-            words.extend(["--cluster".into(), cluster.name.clone()]);
-        }
-        words.extend([
-            "chaos".into(),
-            "run".into(),
-            crate::text::shell_word(&found.argument),
-            format!("--seed {seed}"),
-        ]);
-        if let Some(app) = &self.args.app {
-            words.push(format!("--app {app}"));
-        }
-        if let Some(config) = &self.args.config {
-            words.push(format!("--config {}", crate::text::shell_word(&config.display().to_string())));
-        }
-        if let Some(program) = &self.args.upgrade_from {
-            words.push(format!("--upgrade-from {}", crate::text::shell_word(&program.display().to_string())));
-        }
-        if !self.args.command.is_empty() {
-            words.push("--".into());
-            words.extend(self.args.command.iter().map(|word| crate::text::shell_word(word)));
-        }
-        words.join(" ")
-    }
-}
-
-/// The place in which the sample app keeps the ids of writes. A directory is removed when this is dropped.
-struct WritesDirectory {
-    place: WritesPlace,
-}
-
-impl WritesDirectory {
-    /// Returns `None` if the load only reads.
-    fn new(scenario: &Scenario, cluster: &ClusterJson) -> anyhow::Result<Option<Self>> {
-        if scenario.loads.iter().all(Load::is_safe) {
+        dir: &ClusterDir,
+    ) -> anyhow::Result<Option<Shell>> {
+        let Found { scenario, directory: Some(directory), .. } = found else { return Ok(None) };
+        if !scenario.commands().any(|command| matches!(command, Command::Shell(_))) {
             return Ok(None);
         }
-        // A `portable` Machine has no file system of its own, so it can't use a volume if another user has started
-        // the cluster. It gets a directory instead.
-        if cluster.isolation != "portable" {
-            return Ok(Some(Self { place: WritesPlace::Volume }));
-        }
-        let directory = std::env::temp_dir().join(format!("skein-writes-{:x}", fastrand::u64(..)));
-        std::fs::create_dir(&directory).with_context(|| format!("make {}", directory.display()))?;
-        // All users can add files, and remove only their own.
-        let mode = std::fs::Permissions::from_mode(0o1777);
-        std::fs::set_permissions(&directory, mode)
-            .with_context(|| format!("open {}", directory.display()))?;
-        Ok(Some(Self { place: WritesPlace::Directory(directory.display().to_string()) }))
+        let of_loads = scenario.loads.iter().map(|load| &load.app);
+        let described = scenario.apps.iter().filter(|app| app.takes_requests()).map(|app| &app.name);
+        let sample = SAMPLE_APP.parse()?;
+        let first = self.project.tested.iter().chain(of_loads).chain(described).next().unwrap_or(&sample);
+        let variables = environment(cluster, Some(first), dir).await?;
+        Ok(Some(Shell {
+            subcommand: crate::chaos::shell::SUBCOMMAND,
+            directory: directory.clone(),
+            variables,
+        }))
     }
-}
 
-impl Drop for WritesDirectory {
-    fn drop(&mut self) {
-        if let WritesPlace::Directory(directory) = &self.place {
-            // An error is ignored: the system removes old temporary files too.
-            let _removed = std::fs::remove_dir_all(directory);
-        }
+    /// The command that runs a scenario again.
+    pub(super) fn repeat(&self, scenario: &str, seed: u64) -> String {
+        let cluster =
+            self.running.as_ref().map(|cluster| format!(" --cluster {}", cluster.name)).unwrap_or_default();
+        let mut words = vec![format!("skein{cluster} chaos run {} --seed {seed}", shell_word(scenario))];
+        words.extend(self.args.words());
+        words.join(" ")
     }
-}
-
-/// Creates the apps that have a private network of their own. A deploy would create them in the default network.
-async fn create_apps_with_networks(scenario: &Scenario, cluster: &ClusterJson) -> anyhow::Result<()> {
-    let client = testbed_client(cluster)?;
-    for app in &scenario.apps {
-        let Some(network) = &app.network else { continue };
-        let created = apps::create(&client, &app.name, &ORG.parse()?, network).await;
-        created.with_context(|| format!("create the app {}", app.name))?;
-        client.barrier().await?;
-    }
-    Ok(())
-}
-
-fn deploy_to(config: PathBuf, placement: Placement) -> anyhow::Result<Deploy> {
-    Ok(Deploy::new(config, ORG.parse()?, placement))
 }

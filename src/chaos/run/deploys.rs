@@ -1,0 +1,154 @@
+//! The deploys of a scenario's apps: before the load, and again in its steps.
+
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::Path;
+
+use anyhow::Context as _;
+use skein_api_types::ClusterJson;
+use skein_chaos::{AppSpec, DeployOptions, Load, Scenario, WritesPlace, option};
+use skein_testbed::ClusterDir;
+
+use crate::ctx::testbed_client;
+use crate::deploy::{Deploy, Placement};
+use crate::up::apps::App;
+use crate::{apps, secrets};
+
+/// The organization of the apps of scenarios.
+const ORG: &str = "personal";
+
+/// Prepares the deploy of an app that the scenario describes. A `fly.toml` that it has as text is written to the
+/// cluster's directory.
+pub(super) fn of_described(app: &AppSpec, scenario: &Scenario, dir: &ClusterDir) -> anyhow::Result<Deploy> {
+    let (config, directory) = match &app.file {
+        Some(file) => (file.path.clone(), file.path.parent().map(Path::to_owned)),
+        None => {
+            let path = dir.scratch_file(&format!("{}.toml", app.name));
+            std::fs::write(&path, &app.config).with_context(|| format!("write {}", path.display()))?;
+            (path, None)
+        }
+    };
+    let placement = if app.regions.is_empty() && app.machines == 1 {
+        Placement::EachNode
+    } else {
+        let regions = if app.regions.is_empty() { scenario.regions() } else { app.regions.clone() };
+        let regions =
+            regions.iter().flat_map(|region| std::iter::repeat_n(region.to_string(), app.machines as usize));
+        Placement::Regions(regions.collect())
+    };
+    let DeployOptions { secrets, command, external, flycast } = app.options.clone();
+    let mut deploy = Deploy {
+        app: Some(app.name.clone()),
+        directory,
+        command,
+        external,
+        flycast,
+        ..Deploy::new(config, ORG.parse()?, placement)
+    };
+    for file in secrets {
+        deploy.secrets.extend(secrets::read_file(&file).with_context(|| format!("read {}", file.display()))?);
+    }
+    Ok(deploy)
+}
+
+/// Prepares the deploys of `--config`. As with `skein up`, a single app runs in the current directory.
+pub(super) fn of_command_line(apps: &[App], command: &[String]) -> anyhow::Result<Vec<Deploy>> {
+    let deploy = |app: &App| {
+        let config = std::path::absolute(&app.config).context("find the configuration")?;
+        Ok(Deploy {
+            app: Some(app.name.clone()),
+            directory: if apps.len() > 1 { config.parent().map(Path::to_owned) } else { None },
+            command: command.to_vec(),
+            secrets: app.secrets.clone(),
+            ..Deploy::new(config, ORG.parse()?, Placement::EachNode)
+        })
+    };
+    apps.iter().map(deploy).collect()
+}
+
+/// Completes the command line of a step. `deploy APP` repeats one of the `first` deploys, and `deploy -c FILE` with a
+/// file beside the scenario runs in the directory of that file.
+pub(super) fn complete(words: &[String], first: &[Deploy]) -> Vec<String> {
+    let mut complete = words.to_vec();
+    let [verb, app, options @ ..] = words else { return complete };
+    if verb != "deploy" {
+        return complete;
+    }
+    let text = |path: &Path| path.display().to_string();
+    let Some(deploy) =
+        first.iter().find(|deploy| deploy.app.as_ref().is_some_and(|name| name.as_str() == app))
+    else {
+        let config = option(words, ["-c", "--config"]).map(Path::new);
+        // A single file of --config keeps its directory.
+        let is_in_current =
+            |path: &Path| first.iter().any(|deploy| deploy.config == path && deploy.directory.is_none());
+        if let Some(config) = config
+            && config.is_absolute()
+            && app.starts_with('-')
+            && !is_in_current(config)
+        {
+            complete.splice(1..1, config.ancestors().find(|path| path.is_dir()).map(text));
+        }
+        return complete;
+    };
+    complete.truncate(1);
+    complete.extend(deploy.directory.as_deref().map(text));
+    complete.push(format!("--config={}", text(&deploy.config)));
+    complete.extend(option(options, ["-a", "--app"]).is_none().then(|| format!("--app={app}")));
+    complete.extend(deploy.external.iter().map(|address| format!("--external={address}")));
+    complete.extend_from_slice(options);
+    if options.iter().all(|word| word != "--") {
+        complete.push("--".to_owned());
+        complete.extend_from_slice(&deploy.command);
+    }
+    complete
+}
+
+/// The place in which the sample app keeps the ids of writes. A directory is removed when this is dropped.
+pub(super) struct WritesDirectory {
+    pub(super) place: WritesPlace,
+}
+
+impl WritesDirectory {
+    /// Returns `None` if the load only reads.
+    pub(super) fn new(scenario: &Scenario, cluster: &ClusterJson) -> anyhow::Result<Option<Self>> {
+        if scenario.loads.iter().all(Load::is_safe) {
+            return Ok(None);
+        }
+        // A `portable` Machine has no file system of its own, so it can't use a volume if another user has started
+        // the cluster. It gets a directory instead.
+        if cluster.isolation != "portable" {
+            return Ok(Some(Self { place: WritesPlace::Volume }));
+        }
+        let directory = std::env::temp_dir().join(format!("skein-writes-{:x}", fastrand::u64(..)));
+        std::fs::create_dir(&directory).with_context(|| format!("make {}", directory.display()))?;
+        // All users can add files, and remove only their own.
+        let mode = std::fs::Permissions::from_mode(0o1777);
+        std::fs::set_permissions(&directory, mode)
+            .with_context(|| format!("open {}", directory.display()))?;
+        Ok(Some(Self { place: WritesPlace::Directory(directory.display().to_string()) }))
+    }
+}
+
+impl Drop for WritesDirectory {
+    fn drop(&mut self) {
+        if let WritesPlace::Directory(directory) = &self.place {
+            // An error is ignored: the system removes old temporary files too.
+            let _removed = std::fs::remove_dir_all(directory);
+        }
+    }
+}
+
+/// Creates the apps that have a private network of their own. A deploy would create them in the default network.
+pub(super) async fn create_apps_with_networks(
+    scenario: &Scenario,
+    cluster: &ClusterJson,
+) -> anyhow::Result<()> {
+    let client = testbed_client(cluster)?;
+    for app in &scenario.apps {
+        let Some(network) = &app.network else { continue };
+        let created = apps::create(&client, &app.name, &ORG.parse()?, network).await;
+        created.with_context(|| format!("create the app {}", app.name))?;
+        client.barrier().await?;
+    }
+    Ok(())
+}
