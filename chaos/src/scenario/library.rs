@@ -115,6 +115,9 @@ const BUILTINS: &[Builtin] = builtins! {
     ;
     "DATABASES":
         "70-database-restarts"
+        "71-dependency-slow"
+        "72-dependency-hangs"
+        "73-dependency-resets"
     ;
 };
 
