@@ -85,6 +85,7 @@ screenshots:
         dashboard::page_sends_to_an_app_with_https_and_shows_its_cold_start_as_one_bar \
         dashboard::pictures_for_the_documentation_can_be_taken chaos_express::picture_of_a_report_can_be_taken \
         dashboard::page_runs_a_scenario_and_shows_its_time_line_and_verdicts \
+        dashboard::page_injects_a_fault_between_apps_and_follows_nodes_that_come_and_go \
         dashboard::newcomer_cuts_a_link_and_sees_the_next_request_take_another_way \
         instrumented_apps::one_trace_runs_through_a_replay_and_a_flycast_call_into_both_apps
 

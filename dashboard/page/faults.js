@@ -1,8 +1,8 @@
 // Faults: inject them, heal them, run scenarios, and read what the cluster noticed.
 
 import { get } from "./api.js";
-import { h, list, set, text } from "./dom.js";
-import { describe, followFaults, heal, inject } from "./faultstate.js";
+import { fillSelect, h, list, set, text } from "./dom.js";
+import { describe, faultsBetweenApps, followFaults, heal, inject } from "./faultstate.js";
 import { clock, duration } from "./format.js";
 import { nodeRow } from "./nodemenu.js";
 import { snapshot } from "./recorded.js";
@@ -14,6 +14,14 @@ const EXAMPLES = [
   ["Slow link", ([a, b]) => `latency ${a} ${b} 200ms --jitter 50ms`],
   ["Lossy link", ([a, b]) => `loss ${a} ${b} 10%`],
   ["Narrow link", ([a, b]) => `rate ${a} ${b} 1mbit`],
+];
+const BETWEEN_APPS = [
+  ["latency A B 200ms", "200 ms slower"],
+  ["partition A B", "nothing passes"],
+  ["loss A B 10%", "10 % are lost"],
+  ["rate A B 1mbit", "1 Mbit/s"],
+  ["reset A B", "reset connections"],
+  ["refuse A B", "refuse connections"],
 ];
 const TIMES = [["", "until I heal it"], ["10000", "for 10 seconds"], ["60000", "for a minute"], ["600000", "for 10 minutes"]];
 const MAX_NODES = 30;
@@ -49,8 +57,11 @@ export function startFaults() {
   const draw = () => {
     text(badge, store.faults.length);
     badge.hidden = store.faults.length === 0;
+    const onMap = document.getElementById("map-faults");
+    onMap.hidden = faultsBetweenApps().length === 0;
+    drawFaults(onMap, faultsBetweenApps());
     if (!parent.offsetParent) return;
-    drawFaults(active);
+    drawFaults(active, store.faults);
     const rows = [...store.nodes.values()].slice(0, MAX_NODES);
     const content = JSON.stringify([rows, store.faults.map(({ id }) => id)]);
     if (nodes.dataset.content !== content) {
@@ -75,9 +86,9 @@ function healAll() {
   return button;
 }
 
-function drawFaults(parent) {
+function drawFaults(parent, faults) {
   const advice = snapshot ? "" : " Click a link on the map to cut it, or inject a fault.";
-  parent.dataset.empty = store.faults.length === 0 ? `None.${advice}` : "";
+  parent.dataset.empty = faults.length === 0 ? `None.${advice}` : "";
   const create = (fault) =>
     h(
       "p",
@@ -85,9 +96,29 @@ function drawFaults(parent) {
       h("span", null, h("b", null, describe(fault)), " ", h("code", null, fault.text), " ", h("span", { class: "hint" })),
       !snapshot && h("button", { type: "button", click: () => heal([fault]) }, "Heal"),
     );
-  list(parent, store.faults, (fault) => fault.id, create, (row, fault) => {
+  list(parent, faults, (fault) => fault.id, create, (row, fault) => {
     text(row.querySelector(".hint"), fault.heals_in_ms === null ? "" : `heals in ${duration(fault.heals_in_ms)}`);
   });
+}
+
+/** Choices that write a fault between two apps into `field`. */
+function betweenApps(field) {
+  const from = h("select", { name: "from", "aria-label": "App" });
+  const to = h("select", { name: "to", "aria-label": "What it calls" });
+  const effect = h("select", { name: "effect", "aria-label": "Effect" });
+  fillSelect(effect, [["", "choose an effect"], ...BETWEEN_APPS]);
+  const change = () => {
+    if (effect.value) field.value = effect.value.replace("A B", `${from.value} ${to.value}`);
+  };
+  const update = () => {
+    const words = new Set(["everyone", "leader", "outside", "random", ...store.regions.keys(), ...[...store.nodes.values()].map(({ name }) => name)]);
+    const apps = [...store.apps.keys()].sort().slice(0, 1_000).map((name) => [words.has(name) ? `${name}@all` : name, name]);
+    fillSelect(from, apps.toReversed());
+    fillSelect(to, [...apps, ["outside", "hosts outside"]]);
+  };
+  watch((names) => names.has("apps") && update());
+  update();
+  return h("p", { class: "examples between", change }, "Between", from, "and", to, effect);
 }
 
 /** A line in the words of `skein chaos inject`, with examples for this cluster. */
@@ -101,6 +132,7 @@ function injectForm() {
     { class: "inject" },
     h("span", { class: "line" }, field, time, h("button", { type: "submit" }, "Inject")),
     examples,
+    betweenApps(field),
     h("details", null, h("summary", null, "All faults"), forms),
   );
   form.addEventListener("submit", async (event) => {

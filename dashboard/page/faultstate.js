@@ -6,6 +6,17 @@ import { attempt, say } from "./message.js";
 import { store, update, watch } from "./store.js";
 
 const INTERVAL_MS = 2_000;
+const APP_EFFECTS = {
+  partition: "nothing passes",
+  latency: "packets are delayed",
+  loss: "packets are lost",
+  duplicate: "packets arrive twice",
+  reorder: "packets overtake others",
+  rate: "the bandwidth is limited",
+  reset: "the connections were reset",
+  keep_resetting: "connections are reset",
+  refuse: "new connections are refused",
+};
 /** The id of the fault that the last message was about. */
 let announced = null;
 
@@ -41,7 +52,7 @@ export async function inject(fault, forMs) {
   if (!injected) return false;
   const undo = injected.active && { name: "Heal", run: () => heal([injected]) };
   announced = injected.id;
-  say(`${describe(injected)}.`, undo);
+  say(`${describe(injected)}.${injected.warning ? ` This may have no effect: ${injected.warning}.` : ""}`, undo);
   await readFaults().catch(() => {});
   return true;
 }
@@ -52,9 +63,19 @@ export async function heal(faults) {
   await readFaults().catch(() => {});
 }
 
+/** The faults of a node. One fault can have several nodes. */
+export function faultsOfNode({ name }) {
+  return store.faults.filter(({ fault }) => fault.node?.split(",").includes(name));
+}
+
+/** The faults that act between the Machines of apps. */
+export function faultsBetweenApps() {
+  return store.faults.filter(({ fault }) => ["app_link", "connections"].includes(fault.kind));
+}
+
 /** The state of a node in words. What `skein up` did to its process is known before the other nodes notice it. */
 export function stateOf(node) {
-  const kinds = store.faults.filter(({ fault }) => fault.node === node.name).map(({ fault }) => fault.kind);
+  const kinds = faultsOfNode(node).map(({ fault }) => fault.kind);
   if (kinds.includes("kill")) return { text: "killed", kind: "bad" };
   if (kinds.includes("pause")) return { text: "paused", kind: "bad" };
   return nodeState(node);
@@ -71,13 +92,15 @@ export function describe({ text, fault }) {
   if (fault.kind === "link" && fault.link === "partition") {
     return `The link ${fault.from} – ${fault.to} is cut${fault.one_way ? " in one direction" : ""}`;
   }
+  const effect = fault.kind === "app_link" ? APP_EFFECTS[fault.link] : fault.kind === "connections" && APP_EFFECTS[fault.effect];
+  if (effect) return `${fault.from} ${fault.one_way ? "→" : "↔"} ${fault.to}: ${effect}`;
   return `Injected: ${text}`;
 }
 
 /** The faults of the link between two regions. */
 export function faultsOf(a, b) {
   const covers = (place, region, other) =>
-    place === region || nodeRegion(place) === region || (place === "everyone" && region !== other);
+    place.split(",").some((word) => word === region || nodeRegion(word) === region || (word === "everyone" && region !== other));
   const connects = ({ from, to }, x, y) => covers(from, x, y) && covers(to, y, x);
   const links = store.faults.filter(({ fault }) => fault.kind === "link");
   return links.filter(({ fault }) => connects(fault, a, b) || connects(fault, b, a));

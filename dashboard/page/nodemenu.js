@@ -1,7 +1,7 @@
 // The menu of a region on the map: its nodes, with what can be done to them.
 
 import { h } from "./dom.js";
-import { heal, inject, stateOf } from "./faultstate.js";
+import { faultsOfNode, heal, inject, stateOf } from "./faultstate.js";
 import { city, count } from "./format.js";
 import { store, watch } from "./store.js";
 
@@ -70,7 +70,7 @@ function rows(code) {
 /** A node with its state and buttons. A fault can be healed instead. */
 export function nodeRow(node) {
   const state = stateOf(node);
-  const faults = store.faults.filter(({ fault }) => fault.node === node.name);
+  const faults = faultsOfNode(node);
   const healing = h("button", { type: "button", "data-key": `${node.name} heal`, click: () => heal(faults) }, "Heal");
   const breaking = ACTIONS.map(([action, name, title]) =>
     h(

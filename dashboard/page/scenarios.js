@@ -144,7 +144,7 @@ function timelineRow({ at_ms, kind, text: words }) {
   return h("li", null, h("time", null, `${(at_ms / 1_000).toFixed(1)} s`), h("span", { class: `text-${colour}` }, sign), h("span", null, words));
 }
 
-function verdicts({ verdicts: { happened, survived }, repeat }) {
+function verdicts({ verdicts: { happened, survived, not_checked }, repeat }) {
   const section = (question, findings) => [
     h("h3", null, `${question} ${findings.every(({ held }) => held) ? "Yes" : "No"}`),
     h("ul", null, findings.map(findingRow)),
@@ -152,6 +152,7 @@ function verdicts({ verdicts: { happened, survived }, repeat }) {
   return [
     ...(happened.length > 0 ? section("Did the faults happen?", happened) : []),
     ...section("Did the app survive?", survived),
+    ...not_checked.map((gap) => h("p", { class: "hint" }, gap)),
     h("p", { class: "hint" }, "Repeat it: ", h("code", null, repeat)),
   ];
 }

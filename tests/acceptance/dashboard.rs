@@ -283,3 +283,41 @@ fn pictures_for_the_documentation_can_be_taken() {
         picture("dashboard-faults", "light");
     });
 }
+
+#[test]
+fn page_injects_a_fault_between_apps_and_follows_nodes_that_come_and_go() {
+    require!(root);
+    let browser = match Browser::start() {
+        Ok(browser) => browser,
+        Err(reason) => return skipped("dashboard", &reason),
+    };
+    let cluster = Cluster::up(&["--regions", "iad,lhr", "--isolation", "netns"]);
+    cluster.skein(&["apps", "create", "db"]).expect_success();
+    cluster
+        .skein(&["machines", "run", "-a", "db", "--region", "iad", "--image", "skein/hello"])
+        .expect_success();
+    open(&browser, &cluster);
+    browser.click("a[data-view=faults]");
+    browser.wait_for(".between select[name=to]", "db");
+    for option in ["[name=from] [value=hello]", "[name=to] [value=db]", "[name=effect] [value^=latency]"] {
+        browser.click(&format!(".between {option}"));
+    }
+    browser.click("form.inject button[type=submit]");
+    browser.wait_for("#faults .fault-list", "hello ↔ db: packets are delayed");
+    assert_eq!(
+        cluster.skein_json(&["chaos", "list", "--json"])["faults"][0]["text"],
+        "latency hello db 200ms"
+    );
+    picture(&browser, "dashboard-between-apps");
+
+    browser.click("a[data-view=map]");
+    browser.wait_for("#map-faults", "latency hello db 200ms");
+    cluster.skein(&["node", "add", "--region", "fra"]).expect_success();
+    browser.wait_for(".region .name", "Frankfurt");
+    cluster.skein(&["node", "drain", "fra-1"]).expect_success();
+    cluster.skein(&["node", "remove", "fra-1", "--yes"]).expect_success();
+    eventually("Frankfurt has left the map", TIMEOUT, || {
+        let regions = browser.texts(".region .name");
+        if regions == ["Ashburn", "London"] { Ok(()) } else { Err(regions) }
+    });
+}
