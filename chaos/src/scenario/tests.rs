@@ -239,3 +239,41 @@ fn any_text_is_parsed_without_a_panic() {
         assert!(parse(text).is_err(), "{text}");
     }
 }
+
+#[test]
+fn built_in_scenario_can_name_no_file_and_no_command_on_the_host() {
+    for rest in [
+        "[[load]]\nshell = 'true'",
+        "[[check]]\nshell = 'true'",
+        "[[step]]\nat = '1s'\nrun = 'deploy --config=fly.toml'",
+        "[[app]]\nconfig = 'fly.toml'",
+        "[[app]]\nname = 'a'\nsecrets = '.env'",
+    ] {
+        assert!(mistake(rest).contains("a built-in scenario names no file"), "{rest}");
+    }
+}
+
+#[test]
+fn every_repeats_a_fault_until_the_end() {
+    let fault = |times: &str| format!("[[fault]]\ninject = 'kill random'\n{times}");
+    let scenario = parse(&format!("{BEGIN}duration = '17s'\n{}", fault("every = '5s'\nfor = '2s'"))).unwrap();
+    assert_eq!(Vec::from_iter(scenario.faults.iter().map(|timed| timed.at.as_secs())), [5, 10]);
+    assert!(mistake(&fault("every = '5s'\nfor = '2s'")).contains("needs an end"));
+    assert!(mistake(&fault("every = '5s'\nfor = '5s'\nuntil = '1m'")).contains("longer than `for`"));
+    assert!(mistake(&fault("every = '2ms'\nfor = '1ms'\nuntil = '24h'")).contains("1000 repetitions"));
+}
+
+#[test]
+fn project_takes_the_place_of_the_app_and_its_dependency() {
+    let fault = |name: &str, app: &str, dependencies: &[&str]| {
+        let dependencies: Vec<_> = dependencies.iter().map(|name| name.parse().unwrap()).collect();
+        let scenario =
+            parse(builtin(name).unwrap().text).unwrap().with_project(&app.parse().unwrap(), &dependencies);
+        assert!(scenario.apps.is_empty() && scenario.loads[0].calls.is_none());
+        scenario.faults[0].fault.to_string()
+    };
+    assert_eq!(fault("dependency-hangs", "web", &["pg", "redis"]), "hang pg,redis");
+    assert_eq!(fault("dependency-hangs", "web", &[]), "partition web outside");
+    assert_eq!(fault("dependency-resets", "db", &["shop"]), "reset db shop");
+    assert_eq!(fault("dependency-resets", "iad", &["pg"]), "reset iad@all pg");
+}
