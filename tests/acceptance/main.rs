@@ -12,6 +12,7 @@ mod chaos_express;
 mod crashed_node;
 mod curl;
 mod dashboard;
+mod dependencies;
 mod every_day;
 mod examples;
 mod fly_admin;
