@@ -34,6 +34,10 @@ doc:
 fuzz-check:
     cargo check --locked --manifest-path fuzz/Cargo.toml --target-dir target
 
+# The linters of Python, JavaScript and shell files, which .ci/install brings.
+scripts-check:
+    .ci/lint-scripts
+
 # The workflows for GitHub are valid.
 workflows-check:
     actionlint
