@@ -26,7 +26,15 @@ const FOR_TESTS: &[&str] = &["skein-testing", "skein-testbed"];
 /// The crates of the workspace in layers, the lowest first. A crate may depend only on crates of lower layers. The kinds
 /// of actors are one layer, because they communicate through messages and cluster views.
 const LAYERS: &[&[&str]] = &[
-    &["skein-clock", "skein-locks", "skein-progress", "skein-random", "skein-tcp", "skein-tun"],
+    &[
+        "skein-clock",
+        "skein-consistency",
+        "skein-locks",
+        "skein-progress",
+        "skein-random",
+        "skein-tcp",
+        "skein-tun",
+    ],
     &["fly-toml", "skein-dashboard", "skein-otlp", "skein-splice", "socket-keeper"],
     &["skein-descriptors", "skein-entropy", "skein-http", "skein-model"],
     &["skein-events", "skein-testing"],
@@ -71,7 +79,7 @@ const MAY_USE: &[(&str, &[&[&str]], &str)] = &[
     ),
     (
         "skein-chaos",
-        &[CLIENTS, &["skein-events", "skein-testbed"]],
+        &[CLIENTS, &["skein-consistency", "skein-events", "skein-testbed"]],
         "its checks must use only what a user can observe",
     ),
     (
@@ -96,8 +104,14 @@ const MAY_USE: &[(&str, &[&[&str]], &str)] = &[
 ];
 
 /// The crates whose decisions must run in a property test and in the simulator.
-const PURE: &[&str] =
-    &["skein-api-types", "skein-app-config", "skein-model", "skein-random", "skein-routing"];
+const PURE: &[&str] = &[
+    "skein-api-types",
+    "skein-app-config",
+    "skein-consistency",
+    "skein-model",
+    "skein-random",
+    "skein-routing",
+];
 
 /// Libraries that only some crates of the workspace may depend on directly.
 const WRAPPED: &[(&str, &[&str], &str)] = &[
