@@ -65,6 +65,7 @@ fn deploy_options(fields: &mut Table<'_, '_>, surroundings: &Surroundings<'_>) -
     let options = DeployOptions {
         secrets: secrets.unwrap_or_default(),
         command: fields.optional("command", value::words).unwrap_or_default(),
+        env: fields.optional("env", value::texts).unwrap_or_default(),
         external: fields.optional("external", value::sentence),
         flycast: fields.optional("flycast", value::boolean).unwrap_or_default(),
     };
@@ -100,7 +101,8 @@ fn app_spec(
 impl Scenario {
     /// The sample app, if the scenario uses it without describing it.
     pub fn sample_app(&self) -> Option<AppSpec> {
-        let is_used = self.loads.is_empty() || self.loads.iter().any(|load| load.app.as_str() == SAMPLE_APP);
+        let is_used =
+            self.clients().next().is_none() || self.clients().any(|(app, _)| app.as_str() == SAMPLE_APP);
         if !is_used || !self.apps.is_empty() {
             return None;
         }

@@ -7,6 +7,7 @@ use fly_toml::fields::Report;
 use skein_model::{AppName, RegionCode};
 use skein_testbed::NodeSpec;
 
+use super::workload::{MAX_OPERATIONS, Workload, WorkloadKind};
 use super::{AppSpec, Expect, Load, Scenario, Step, TimedFault};
 use crate::fault::Fault;
 use crate::place::{self, RANDOM};
@@ -15,6 +16,7 @@ use crate::place::{self, RANDOM};
 pub(super) struct Parts {
     pub(super) nodes: Vec<NodeSpec>,
     pub(super) loads: Vec<(Load, Range<usize>)>,
+    pub(super) workloads: Vec<(Workload, Range<usize>)>,
     pub(super) faults: Vec<(TimedFault, Range<usize>)>,
     pub(super) steps: Vec<(Step, Range<usize>)>,
     pub(super) checks: Vec<(Step, Range<usize>)>,
@@ -75,6 +77,7 @@ pub(super) fn report_contradictions(report: &mut Report<'_>, parts: &Parts, dura
             );
         }
     }
+    check_workloads(report, parts, duration);
     if parts.loads.is_empty() && parts.expect.is_about_requests() && !report.has_errors() {
         let problem = "is about the requests of a [[load]] with a `rate`, and there is none";
         report.error(parts.expect_span.clone(), "expect", problem.to_owned());
@@ -103,6 +106,27 @@ pub(super) fn report_contradictions(report: &mut Report<'_>, parts: &Parts, dura
     for region in parts.expect.served_from.iter().filter(|region| !is_region(region)) {
         let problem = format!("{region} is not a region of this cluster, which has {}", regions());
         report.error(parts.expect_span.clone(), "expect.served_from", problem);
+    }
+}
+
+fn check_workloads(report: &mut Report<'_>, parts: &Parts, duration: Duration) {
+    for (index, (workload, span)) in parts.workloads.iter().enumerate() {
+        let earlier = || parts.workloads[..index].iter().map(|(earlier, _)| earlier);
+        let shares_a_key = |other: &Workload| {
+            other.app == workload.app
+                && other.write == workload.write
+                && other.keys.iter().any(|key| workload.keys.contains(key))
+        };
+        let problem = if workload.rate * duration.as_secs_f64() > MAX_OPERATIONS {
+            format!("comes to more than {MAX_OPERATIONS} operations; lower its `rate` or the `duration`")
+        } else if earlier().any(|other| other.name == workload.name) {
+            format!("another one is called {:?} too; give it a `name`", workload.name)
+        } else if workload.kind == WorkloadKind::Register && earlier().any(shares_a_key) {
+            "would overwrite the values of another one; give it other `keys`".to_owned()
+        } else {
+            continue;
+        };
+        report.error(span.clone(), "workload", problem);
     }
 }
 

@@ -15,9 +15,11 @@ mod replace;
 mod step;
 mod surroundings;
 mod table;
+mod template;
 mod timing;
 mod types;
 mod value;
+mod workload;
 
 pub use check::{MissingRegions, fits};
 pub use count::{Counted, ExpectedCount};
@@ -26,10 +28,12 @@ pub use library::{Builtin, builtin, builtins};
 pub use names::option;
 pub use parse::{MAX_FILE_BYTES, parse, parse_in};
 pub use surroundings::{AppFile, FileError, ProjectFiles, Surroundings};
+pub(crate) use template::{RequestTemplate, Source, Variables};
 pub use types::{
     AppSpec, CalledMachine, ClusterSpec, Command, DeployOptions, Load, SAMPLE_APP, Scenario, StandIn, Step,
     StepRole, TimedFault, WritesPlace,
 };
+pub use workload::{Guarantees, Workload, WorkloadKind};
 
 #[cfg(test)]
 mod tests;

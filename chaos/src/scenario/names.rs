@@ -75,6 +75,9 @@ pub(super) fn report_unknown(
     for (load, span) in &parts.loads {
         add(span, "load.app", names.app_problem(load.app.as_str()));
     }
+    for (workload, span) in &parts.workloads {
+        add(span, "workload.app", names.app_problem(workload.app.as_str()));
+    }
     for (timed, span) in &parts.faults {
         add(span, "fault.inject", names.fault_problem(&timed.fault));
     }

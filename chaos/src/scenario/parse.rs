@@ -14,7 +14,7 @@ use super::table::Table;
 use super::timing::Timing;
 use super::{
     AppSpec, ClusterSpec, Expect, SAMPLE_APP, Scenario, StepRole, app, check, expect, load, names, step,
-    value,
+    value, workload,
 };
 
 /// The largest scenario file.
@@ -71,6 +71,7 @@ fn read(fields: &mut Table<'_, '_>, surroundings: &Surroundings<'_>) -> Option<S
     let mut parts = Parts {
         nodes: cluster.nodes.clone(),
         loads: Vec::new(),
+        workloads: Vec::new(),
         faults: each_with_span(fields.tables("fault", |fields| timing.faults(fields))),
         steps: each_with_span(
             fields.tables("step", |fields| step::read_step(fields, &mut timing, surroundings)),
@@ -96,6 +97,7 @@ fn read(fields: &mut Table<'_, '_>, surroundings: &Surroundings<'_>) -> Option<S
         apps,
         all_nodes: parts.nodes,
         loads: without_spans(parts.loads),
+        workloads: without_spans(parts.workloads),
         faults: without_spans(parts.faults),
         steps: without_spans(parts.steps),
         checks: without_spans(parts.checks),
@@ -151,7 +153,11 @@ fn read_loads(
         parts.steps.push((step::read_load(fields, surroundings)?, fields.span_of(key)));
         None
     });
-    if !parts.loads.is_empty() || parts.steps.iter().any(|(step, _)| step.role == StepRole::Load) {
+    parts.workloads = fields.tables("workload", |fields| workload::read(fields, default_app, &regions));
+    if !parts.loads.is_empty()
+        || !parts.workloads.is_empty()
+        || parts.steps.iter().any(|(step, _)| step.role == StepRole::Load)
+    {
         return;
     }
     match default_app {

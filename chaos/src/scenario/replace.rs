@@ -58,6 +58,7 @@ impl Scenario {
             Some(new) if place::stands_for_nodes(&new, &self.all_nodes) => format!("{new}@{ALL}"),
             new => new.unwrap_or(word.to_owned()),
         };
+        self.workloads.iter_mut().for_each(|workload| in_app(&mut workload.app));
         self.loads.iter_mut().for_each(|load| in_app(&mut load.app));
         for timed in &mut self.faults {
             if let Fault::Machine { machine: list, .. } | Fault::Expire { host: list } = &mut timed.fault {

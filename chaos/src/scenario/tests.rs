@@ -277,3 +277,25 @@ fn project_takes_the_place_of_the_app_and_its_dependency() {
     assert_eq!(fault("dependency-resets", "db", &["shop"]), "reset db shop");
     assert_eq!(fault("dependency-resets", "iad", &["pg"]), "reset iad@all pg");
 }
+
+#[test]
+fn workload_that_can_not_be_judged_is_refused() {
+    let set = "[[workload]]\nkind = 'set'\nwrite = 'POST / a={value}'\n";
+    let register = "[[workload]]\nkind = 'register'\nwrite = 'PUT /{key} {value}'\n";
+    for (rest, words) in [
+        (format!("{set}read = 'GET /{{vlaue}}'"), "6:8: workload[0].read: has the unknown variable {vlaue}"),
+        (format!("{set}list = 'GET /'\nheaders = {{ a = '{{token}}' }}"), "unknown variable {token}"),
+        (format!("{set}list = '/orders'"), "is no request"),
+        (format!("{set}read = 'GET /'"), "names no item"),
+        (set.to_owned(), "read: is missing"),
+        (format!("{set}list = 'GET /'\nexpect.linearizable = true"), "is for a register"),
+        (format!("duration = '1h'\n{set}list = 'GET /'\nrate = '1000/s'"), "2000000 operations"),
+        (format!("{register}read = 'GET /'"), "needs {key}"),
+        (
+            format!("{register}read = 'GET /{{key}}'\n{register}read = 'GET /{{key}}'\nname = 'b'"),
+            "other `keys`",
+        ),
+    ] {
+        assert!(mistake(&rest).contains(words), "{rest}: {}", mistake(&rest));
+    }
+}

@@ -10,6 +10,7 @@ use skein_testbed::NodeSpec;
 
 use super::expect::Expect;
 use super::surroundings::AppFile;
+use super::workload::Workload;
 use crate::fault::Fault;
 
 /// The app that a scenario uses when it describes none: Skein's sample app.
@@ -27,8 +28,9 @@ pub struct Scenario {
     pub all_nodes: Vec<NodeSpec>,
     /// The apps to deploy. Empty means the sample app, with a Machine for each node.
     pub apps: Vec<AppSpec>,
-    /// The requests. Empty if all loads are commands.
+    /// The requests. Empty if there are only workloads or commands.
     pub loads: Vec<Load>,
+    pub workloads: Vec<Workload>,
     /// The faults, in order of time.
     pub faults: Vec<TimedFault>,
     /// The commands, in order of time.
@@ -51,6 +53,12 @@ impl Scenario {
             }
         }
         regions
+    }
+
+    /// The apps that get the requests of loads and workloads, each with the regions of its clients.
+    pub fn clients(&self) -> impl Iterator<Item = (&AppName, &[RegionCode])> {
+        let of_workloads = self.workloads.iter().map(|workload| (&workload.app, &workload.from[..]));
+        self.loads.iter().map(|load| (&load.app, &load.from[..])).chain(of_workloads)
     }
 
     /// The first fault that acts between the Machines of apps.
@@ -101,6 +109,7 @@ pub struct DeployOptions {
     /// Files with lines `NAME=VALUE`.
     pub secrets: Vec<PathBuf>,
     pub command: Vec<String>,
+    pub env: BTreeMap<String, String>,
     pub external: Option<String>,
     pub flycast: bool,
 }

@@ -35,13 +35,14 @@ pub(super) fn of_described(app: &AppSpec, scenario: &Scenario, dir: &ClusterDir)
             regions.iter().flat_map(|region| std::iter::repeat_n(region.to_string(), app.machines as usize));
         Placement::Regions(regions.collect())
     };
-    let DeployOptions { secrets, command, external, flycast } = app.options.clone();
+    let DeployOptions { secrets, command, env, external, flycast } = app.options.clone();
     let mut deploy = Deploy {
         app: Some(app.name.clone()),
         directory,
         command,
         external,
         flycast,
+        env: env.into_iter().collect(),
         ..Deploy::new(config, ORG.parse()?, placement)
     };
     for file in secrets {
@@ -95,6 +96,7 @@ pub(super) fn complete(words: &[String], first: &[Deploy]) -> Vec<String> {
     complete.push(format!("--config={}", text(&deploy.config)));
     complete.extend(option(options, ["-a", "--app"]).is_none().then(|| format!("--app={app}")));
     complete.extend(deploy.external.iter().map(|address| format!("--external={address}")));
+    complete.extend(deploy.env.iter().map(|(name, value)| format!("--env={name}={value}")));
     complete.extend_from_slice(options);
     if options.iter().all(|word| word != "--") {
         complete.push("--".to_owned());

@@ -256,7 +256,7 @@ impl RunContext {
         if !scenario.commands().any(|command| matches!(command, Command::Shell(_))) {
             return Ok(None);
         }
-        let of_loads = scenario.loads.iter().map(|load| &load.app);
+        let of_loads = scenario.clients().map(|(app, _)| app);
         let described = scenario.apps.iter().filter(|app| app.takes_requests()).map(|app| &app.name);
         let sample = SAMPLE_APP.parse()?;
         let first = self.project.tested.iter().chain(of_loads).chain(described).next().unwrap_or(&sample);
