@@ -46,9 +46,10 @@ pub use lease::Lease;
 pub use parse::{FORMS, ParseFaultError};
 pub use place::{OUTSIDE, Place, UnknownPlace};
 pub use record::{
-    Agreement, Confirmation, ExampleTrace, Failure, FailureKind, FaultRecord, Finding, LoadRecord, Outage,
-    Outcome, RequestGroup, RunRecord, RunTraces, Second, StartRecord, StepRecord, TimelineEntry,
-    TimelineEntryKind, TracedRequest, Traffic, Verdicts, ViolationRecord, Writes,
+    Agreement, Analysis, Confirmation, ExampleTrace, Failure, FailureKind, FaultRecord, Finding, LoadRecord,
+    OperationRecord, Outage, Outcome, ProofStep, RequestGroup, RunRecord, RunTraces, Second, StartRecord,
+    StepRecord, TimelineEntry, TimelineEntryKind, TracedRequest, Traffic, Verdicts, ViolationRecord,
+    WorkloadRecord, Writes,
 };
 pub use rules::rules;
 pub use run::{RunError, RunOptions, RunProgress, Runner, Shell, run};

@@ -1,6 +1,7 @@
 //! What was observed during a run. The verdicts and reports are made from this alone.
 
 mod finding;
+mod workload;
 
 use std::collections::BTreeMap;
 
@@ -8,7 +9,8 @@ use serde::{Deserialize, Serialize};
 use skein_events::SpanRef;
 use skein_model::{AppName, MachineId, NodeName, RegionCode, TraceId};
 
-pub use self::finding::{Finding, Outcome, Verdicts};
+pub use self::finding::{Finding, Outcome, ProofStep, Verdicts};
+pub use self::workload::{Analysis, OperationRecord, WorkloadRecord};
 use crate::scenario::{Expect, StepRole};
 
 /// A finished run. All times are in milliseconds since its load began.
@@ -35,6 +37,8 @@ pub struct RunRecord {
     /// The same for each load.
     #[serde(default)]
     pub loads: Vec<LoadRecord>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub workloads: Vec<WorkloadRecord>,
     pub starts: Vec<StartRecord>,
     /// The nodes' views after each healing.
     pub agreements: Vec<Agreement>,
@@ -71,6 +75,9 @@ pub struct RunTraces {
     /// The requests that show why expectations have failed, each with its trace if there is one.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub examples: Vec<TracedRequest>,
+    /// The traces of the operations in proofs.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub operations: Vec<ExampleTrace>,
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -131,6 +138,9 @@ pub struct FaultRecord {
     /// The same, with what a region, `leader` or `random` stood for; `None` if there is no difference.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub injected_as: Option<String>,
+    /// Whether it hits only what the tested apps depend on, and leaves the way from clients to them alone.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub of_dependency: bool,
     /// Why it could have no effect.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub warning: Option<String>,
@@ -148,6 +158,15 @@ pub struct FaultRecord {
     /// The span of its injection.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub span: Option<SpanRef>,
+}
+
+impl FaultRecord {
+    /// Whether it was active at some time between these two.
+    pub(crate) fn overlaps(&self, from_ms: u64, to_ms: u64) -> bool {
+        (self.error.is_none() || self.healing_failed)
+            && self.at_ms <= to_ms
+            && self.healed_ms.is_none_or(|healed| healed >= from_ms)
+    }
 }
 
 /// What confirmed a fault.

@@ -1,8 +1,10 @@
 //! The two verdicts of a run: whether the faults happened, and whether the app survived them.
 
 mod requests;
+mod workloads;
 
 pub(crate) use self::requests::failure_lines;
+use self::workloads::Judge;
 use crate::record::{Finding, RunRecord, Verdicts, ViolationRecord};
 use crate::scenario::{ExpectedCount, StepRole};
 use crate::units::seconds;
@@ -57,6 +59,7 @@ fn check_faults(record: &RunRecord) -> Vec<Finding> {
 /// Checks everything that the scenario expects, and what always has to hold.
 fn check_expectations(record: &RunRecord) -> Vec<Finding> {
     let mut findings = requests::check(record);
+    findings.extend(record.workloads.iter().flat_map(|workload| Judge { run: record, workload }.findings()));
     findings.extend(check_regions(record));
     findings.extend(check_starts(record));
     findings.extend(check_repetitions(record));
@@ -73,15 +76,20 @@ fn check_expectations(record: &RunRecord) -> Vec<Finding> {
 /// What a reader might take for checked, and was not.
 fn not_checked(record: &RunRecord) -> Vec<String> {
     let expectations = || record.loads.iter().map(|load| &load.expect).chain([&record.expect]);
-    let mut gaps = Vec::new();
+    let mut gaps: Vec<String> =
+        record.workloads.iter().flat_map(|workload| Judge { run: record, workload }.not_checked()).collect();
+    if !record.workloads.is_empty() && record.loads.is_empty() {
+        return gaps;
+    }
     let mut add = |what: &str, why: &str| gaps.push(format!("{what}: not checked; {why}"));
     match &record.writes {
         Some(writes) if writes.acknowledged + writes.executed > 0 => {}
         Some(_) => add("writes", "the app has acknowledged and executed none"),
+        None if !record.workloads.is_empty() && record.loads.iter().all(|load| !load.writes) => {}
         None if record.loads.is_empty() => add("writes", "that is left to your commands"),
         None if record.loads.iter().all(|load| !load.writes) => add("writes", "no load sends any"),
         None if record.expect.repeated_requests.is_some() => add("writes", "the app does not list them"),
-        None => add("writes", "`repeated_requests` finds lost and repeated ones"),
+        None => add("writes", "a [[workload]] finds lost and repeated ones"),
     }
     if expectations().all(|expect| expect.p99.is_none() && expect.percentiles.is_empty()) {
         add("latency", "no percentile is expected, such as `p99`");

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{ExampleTrace, Failure};
+use super::{ExampleTrace, Failure, OperationRecord};
 
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 pub struct Verdicts {
@@ -31,6 +31,16 @@ pub struct Finding {
     /// The trace of that request.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub example: Option<ExampleTrace>,
+    /// The operations of a workload that prove the violation, in the order of their starts.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub proof: Vec<ProofStep>,
+}
+
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct ProofStep {
+    /// What the operation has done, in words.
+    pub text: String,
+    pub operation: OperationRecord,
 }
 
 /// The result of a run, from which the exit code follows.
@@ -59,7 +69,15 @@ impl Verdicts {
 
 impl Finding {
     pub(crate) fn new(expected: String, held: bool, observed: String) -> Self {
-        Self { expected, held, observed, evidence: Vec::new(), request: None, example: None }
+        Self {
+            expected,
+            held,
+            observed,
+            evidence: Vec::new(),
+            request: None,
+            example: None,
+            proof: Vec::new(),
+        }
     }
 
     pub(crate) fn held(expected: String, observed: String) -> Self {
@@ -72,5 +90,16 @@ impl Finding {
 
     pub(crate) fn shown_by(self, request: Option<&Failure>) -> Self {
         Self { request: request.cloned(), ..self }
+    }
+}
+
+impl ProofStep {
+    /// The first start and the last end of a proof.
+    pub(crate) fn span_ms(proof: &[Self]) -> Option<[u64; 2]> {
+        let operations = || proof.iter().map(|step| &step.operation.operation);
+        Some([
+            operations().next()?.start_us / 1_000,
+            operations().map(|operation| operation.end_us).max()?.div_ceil(1_000),
+        ])
     }
 }

@@ -35,6 +35,7 @@ fn record() -> RunRecord {
             span: None,
             injected_as: None,
             warning: None,
+            of_dependency: false,
             text: "kill iad-1".into(),
             at_ms: 500,
             healed_ms: Some(1_500),
@@ -44,6 +45,7 @@ fn record() -> RunRecord {
         }],
         steps: Vec::new(),
         loads: Vec::new(),
+        workloads: Vec::new(),
         traffic: Traffic {
             sent: 20,
             failed: 2,

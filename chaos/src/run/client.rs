@@ -9,6 +9,7 @@ use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, header};
 use http_body_util::{BodyExt as _, Limited};
 use hyper::body::Incoming;
+use rustls::pki_types::InvalidDnsNameError;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use skein_http::ClientOptions;
@@ -45,6 +46,25 @@ pub(super) struct Endpoint {
     pub(super) keeps_writes: bool,
 }
 
+impl Endpoint {
+    pub(super) fn origin(&self) -> String {
+        format!("{}://{}", if self.tls.is_some() { "https" } else { "http" }, self.address)
+    }
+
+    /// A client with connections of its own, which never repeats a request.
+    pub(super) fn client(&self) -> Result<skein_http::Client, InvalidDnsNameError> {
+        let mut tls =
+            self.tls.clone().unwrap_or_else(|| skein_http::trusting(rustls::RootCertStore::empty()));
+        // Clones share their sessions, and a client that resumes a session is shown no certificate.
+        tls.resumption = rustls::client::Resumption::in_memory_sessions(MAX_SESSIONS);
+        let server_name = Some(self.host.clone().try_into()?);
+        Ok(skein_http::Client::new(
+            tls,
+            ClientOptions { server_name, single_attempt: true, ..ClientOptions::default() },
+        ))
+    }
+}
+
 /// The clients of one load in one region.
 #[derive(Debug)]
 pub(super) struct Client {
@@ -72,7 +92,7 @@ struct RequestTemplate {
 }
 
 /// Why a request has no complete answer.
-enum Broken {
+pub(super) enum Broken {
     Connection(String),
     TooLarge,
 }
@@ -89,22 +109,15 @@ impl From<Broken> for Problem {
 
 impl Client {
     pub(super) fn new(load: &Load, from: RegionCode, endpoint: Endpoint) -> Result<Self, String> {
-        let Endpoint { address, host, tls, is_sample, keeps_writes: _ } = endpoint;
-        let scheme = if tls.is_some() { "https" } else { "http" };
-        let uri = format!("{scheme}://{address}{}", load.path);
+        let host = &endpoint.host;
+        let uri = format!("{}{}", endpoint.origin(), load.path);
         let mut headers = HeaderMap::new();
-        let host_value = HeaderValue::from_str(&host).map_err(|error| format!("{host:?}: {error}"))?;
+        let host_value = HeaderValue::from_str(host).map_err(|error| format!("{host:?}: {error}"))?;
         headers.insert(header::HOST, host_value);
         for (name, value) in &load.headers {
             let name = name.parse::<http::HeaderName>().map_err(|error| format!("{name:?}: {error}"))?;
             headers.insert(name, value.parse().map_err(|error| format!("{value:?}: {error}"))?);
         }
-        let mut tls = tls.unwrap_or_else(|| skein_http::trusting(rustls::RootCertStore::empty()));
-        // Clones share their sessions, and a client that resumes a session is shown no certificate.
-        tls.resumption = rustls::client::Resumption::in_memory_sessions(MAX_SESSIONS);
-        let name = rustls::pki_types::ServerName::try_from(host).map_err(|error| error.to_string())?;
-        let options =
-            ClientOptions { server_name: Some(name), single_attempt: true, ..ClientOptions::default() };
         let request = RequestTemplate {
             method: load.method.parse().map_err(|error| format!("{}: {error}", load.method))?,
             uri: uri.parse().map_err(|error| format!("{uri}: {error}"))?,
@@ -113,7 +126,7 @@ impl Client {
             text: format!("{} {}", load.method, load.path),
         };
         Ok(Self {
-            http: skein_http::Client::new(tls, options),
+            http: endpoint.client().map_err(|error| error.to_string())?,
             connections: Semaphore::new(load.connections as usize),
             request,
             answer_contains: load.answer_contains.clone(),
@@ -122,7 +135,7 @@ impl Client {
             app: load.app.clone(),
             callee: None,
             timeout: load.timeout,
-            is_sample,
+            is_sample: endpoint.is_sample,
         })
     }
 
@@ -251,7 +264,7 @@ fn header_text(response: &Response<Incoming>, name: &str) -> Option<String> {
     response.headers().get(name)?.to_str().ok().map(str::to_owned)
 }
 
-async fn read(response: Response<Incoming>) -> Result<Bytes, Broken> {
+pub(super) async fn read(response: Response<Incoming>) -> Result<Bytes, Broken> {
     let body = Limited::new(response.into_body(), MAX_ANSWER).collect().await;
     body.map(|body| body.to_bytes()).map_err(|error| match error.downcast::<hyper::Error>() {
         Ok(error) => Broken::Connection(format!("the answer broke off: {}", cause(&*error))),
@@ -274,7 +287,7 @@ fn judge(status: StatusCode, code: Option<String>, accepted: &[u16]) -> Result<(
 }
 
 /// The innermost cause, which has no addresses in it.
-fn cause(error: &dyn Error) -> String {
+pub(super) fn cause(error: &dyn Error) -> String {
     let mut cause = error;
     while let Some(next) = cause.source() {
         cause = next;

@@ -26,6 +26,8 @@ pub enum RunError {
     /// The memory and the open files of a node could not be read.
     #[error("read the resources of {node} below /proc: {cause}")]
     Resources { node: NodeName, cause: io::Error },
+    #[error("the request `{request}` for the set-up of a client in {region} {problem}")]
+    Setup { request: String, region: RegionCode, problem: String },
     #[error("set up the clients of the load: {0}")]
     Client(String),
 }

@@ -24,6 +24,7 @@ mod target;
 mod timeline;
 mod traces;
 mod traffic;
+mod workload;
 mod writes;
 
 #[cfg(test)]
@@ -31,6 +32,7 @@ mod tests;
 
 pub use context::{RunOptions, RunProgress};
 pub use error::RunError;
+use futures_util::future::{join_all, try_join_all};
 pub use own_command::Shell;
 use skein_api_client::Client;
 use skein_api_types::ClusterJson;
@@ -44,7 +46,8 @@ use self::context::Context;
 use self::state::RunState;
 use self::target::Targets;
 use self::traffic::millis;
-use crate::record::{RunRecord, Verdicts, Writes};
+use self::workload::WorkloadRun;
+use crate::record::{RunRecord, Verdicts, WorkloadRecord, Writes};
 use crate::scenario::Scenario;
 use crate::verdict::judge;
 
@@ -67,7 +70,10 @@ pub async fn run(
     scenario.expect.agree_within += pace.lateness;
     let scenario = &scenario;
     let client = Client::internal(&cluster.api.url, &cluster.api.token);
-    let targets = target::find(&client, &scenario.loads).await?;
+    let targets = target::find(&client, scenario).await?;
+    let workloads =
+        scenario.workloads.iter().map(|workload| WorkloadRun::set_up(workload, &targets, &client));
+    let mut workloads = try_join_all(workloads).await?;
     let clients = load::clients(&scenario.loads, &targets)?;
     cluster_store::make_app(&client, &options.scratch_app).await?;
     let resources_before = resources::read(&cluster.nodes)?;
@@ -86,7 +92,9 @@ pub async fn run(
         scenario.duration,
         pace.write_interval,
     ));
-    timeline::play(&context, clients, &mut state, display).await;
+    timeline::play(&context, &mut workloads, clients, &mut state, display).await;
+    let workloads =
+        join_all(workloads.into_iter().map(|workload| workload.finish(context.began, &state.regions))).await;
 
     let at = context.began.elapsed();
     logs.add_new_nodes(&context.client.testbed().await?.nodes);
@@ -103,14 +111,14 @@ pub async fn run(
     timeline::run_checks(&context, &mut state, display).await;
     let client = context.client.clone();
     let time_text = context.options.time_text;
-    let mut record = record(context, state, writes, counts);
+    let mut record = record(context, state, workloads, writes, counts);
     traces::complete(&client, &mut record, began_us, time_text).await;
     Ok(record)
 }
 
 /// The state before the first observation.
 fn state_before(cluster: &ClusterJson, scenario: &Scenario, targets: &Targets) -> RunState {
-    let mut apps: Vec<AppName> = scenario.loads.iter().map(|load| load.app.clone()).collect();
+    let mut apps: Vec<AppName> = scenario.clients().map(|(app, _)| app.clone()).collect();
     apps.sort_unstable();
     apps.dedup();
     let nodes = cluster.nodes.iter().map(|node| NodeSpec { name: node.name.clone(), region: node.region });
@@ -121,6 +129,7 @@ fn state_before(cluster: &ClusterJson, scenario: &Scenario, targets: &Targets) -
 fn record(
     context: Context<'_>,
     mut state: RunState,
+    workloads: Vec<WorkloadRecord>,
     writes: Option<Writes>,
     counts: Vec<Option<u64>>,
 ) -> RunRecord {
@@ -140,6 +149,7 @@ fn record(
         steps: state.steps,
         traffic,
         loads,
+        workloads,
         starts: state.starts,
         agreements: state.agreements,
         writes,

@@ -49,7 +49,7 @@ pub(super) struct RunState {
     pub(super) traffic: TrafficLog,
     traffic_of_loads: Vec<TrafficLog>,
     /// The region of each Machine that was seen.
-    regions: BTreeMap<MachineId, RegionCode>,
+    pub(super) regions: BTreeMap<MachineId, RegionCode>,
     pub(super) timeline: Vec<TimelineEntry>,
     pub(super) faults: Vec<FaultRecord>,
     pub(super) steps: Vec<StepRecord>,
@@ -276,6 +276,9 @@ impl RunState {
         self.active.get_mut(&index)?.id = Some(accepted.id.clone());
         let record = self.faults.get_mut(index)?;
         record.span = accepted.span;
+        let is_tested = |machine: &MachineId| self.hard_limits.contains_key(machine);
+        let is_of_other_app = !accepted.machines.is_empty() && !accepted.machines.iter().any(is_tested);
+        record.of_dependency = is_of_other_app || accepted.fault.is_between_apps(&self.nodes);
         record.warning.clone_from(&accepted.warning);
         record.injected_as = (accepted.text != record.text).then(|| accepted.text.clone());
         let text = match &accepted.warning {

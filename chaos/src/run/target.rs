@@ -13,7 +13,7 @@ use skein_model::{AppName, MachineId, NetworkId, RegionCode, sixpn};
 
 use super::RunError;
 use super::client::Endpoint;
-use crate::scenario::{CalledMachine, Load};
+use crate::scenario::{CalledMachine, Load, Scenario};
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 const SAMPLE_IMAGE: &str = "skein/hello";
@@ -51,13 +51,13 @@ impl Targets {
 }
 
 /// Asks the cluster about the apps.
-pub(super) async fn find(client: &Client, loads: &[Load]) -> Result<Targets, RunError> {
+pub(super) async fn find(client: &Client, scenario: &Scenario) -> Result<Targets, RunError> {
     let client = &client.with_timeout(TIMEOUT);
     let status = client.status().await?;
     let mut targets = Targets::default();
-    let calls = || loads.iter().filter_map(|load| load.calls.as_ref());
+    let calls = || scenario.loads.iter().filter_map(|load| load.calls.as_ref());
     let apps: BTreeSet<&AppName> =
-        loads.iter().map(|load| &load.app).chain(calls().map(|called| &called.app)).collect();
+        scenario.clients().map(|(app, _)| app).chain(calls().map(|called| &called.app)).collect();
     for app in apps {
         let machines = client.machines(app).optional().await?;
         let machines = machines.ok_or_else(|| RunError::NoApp { app: app.clone() })?.machines;
@@ -85,7 +85,7 @@ pub(super) async fn find(client: &Client, loads: &[Load]) -> Result<Targets, Run
         }
         targets.machines.insert(app.clone(), services.iter().map(|(machine, _)| machine.id).collect());
         let tls = if is_secure { Some(cluster_tls(client).await?) } else { None };
-        let regions = loads.iter().filter(|load| load.app == *app).flat_map(|load| &load.from);
+        let regions = scenario.clients().filter(|(of, _)| *of == app).flat_map(|(_, regions)| regions);
         for region in regions.copied().collect::<BTreeSet<RegionCode>>() {
             let request = EndpointRequest {
                 app: app.clone(),

@@ -164,6 +164,7 @@ impl Observed {
             steps: self.state.steps,
             traffic,
             loads,
+            workloads: Vec::new(),
             starts: self.state.starts,
             agreements: self.state.agreements,
             writes: None,

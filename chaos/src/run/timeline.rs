@@ -1,10 +1,13 @@
 //! The main loop of a run: sends the load, injects the faults and runs the commands at their times, and applies to the
 //! state what all of them report.
 
+use std::cell::RefCell;
 use std::cmp::Reverse;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use skein_model::Random as _;
 use skein_model::random::Seed;
 use tokio::sync::mpsc;
@@ -16,6 +19,7 @@ use super::load::{self, Schedule};
 use super::pace::Pace;
 use super::state::RunState;
 use super::traffic::{Explained, FailureRef, Finished};
+use super::workload::WorkloadRun;
 use super::{Context, RunProgress, explain, inject, observe, step};
 use crate::fault::ActiveJson;
 use crate::record::TimelineEntry;
@@ -42,6 +46,7 @@ enum Planned<'a> {
 /// or had enough time to. `clients` has the clients of each load.
 pub(super) async fn play(
     context: &Context<'_>,
+    workloads: &mut [WorkloadRun<'_>],
     clients: Vec<Vec<Arc<Client>>>,
     state: &mut RunState,
     display: &mut dyn FnMut(RunProgress),
@@ -56,11 +61,23 @@ pub(super) async fn play(
     let mut timeline = Timeline::new(context);
     let mut seconds = tokio::time::interval_at(began + Duration::from_secs(1), Duration::from_secs(1));
     let mut load_is_over = false;
+    let operations = RefCell::new(Vec::new());
+    let report = |took| operations.borrow_mut().push(took);
+    let playing = workloads
+        .iter_mut()
+        .map(|workload| workload.play(began, context.scenario.duration, context.options.seed, &report));
+    let mut playing = pin!(join_all(playing));
+    let mut workloads_are_over = false;
     loop {
         let is_late = began.elapsed() > context.scenario.duration + LONGEST_DISAGREEMENT;
         // Loads that are commands may end early, and the app still gets its time to recover before the checks.
         let has_lasted = !context.scenario.loads.is_empty() || began.elapsed() >= context.scenario.duration;
-        if has_lasted && load_is_over && timeline.is_over() && (is_late || !state.awaits_agreement()) {
+        if has_lasted
+            && load_is_over
+            && workloads_are_over
+            && timeline.is_over()
+            && (is_late || !state.awaits_agreement())
+        {
             return;
         }
         let entries: Vec<TimelineEntry> = tokio::select! {
@@ -73,7 +90,12 @@ pub(super) async fn play(
                 }
                 Vec::new()
             }
-            _ = seconds.tick(), if !load_is_over => {
+            _ = &mut playing, if !workloads_are_over => {
+                workloads_are_over = true;
+                Vec::new()
+            }
+            _ = seconds.tick(), if !load_is_over || !workloads_are_over => {
+                operations.take().into_iter().for_each(|took| state.traffic.on_operation(took));
                 let at = began.elapsed().as_secs();
                 let traffic = state.traffic.take_recent();
                 display(RunProgress::Second { at, traffic });

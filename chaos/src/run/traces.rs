@@ -71,6 +71,9 @@ async fn add_examples(
         }
         traces.examples.push(TracedRequest { request, trace });
     }
+    for step in verdicts.survived.iter().flat_map(|finding| &finding.proof) {
+        traces.operations.extend(example(client, &step.operation.trace_id.to_string()).await?);
+    }
     traces.failed = failed.and_then(|request| traces.of(request)?.trace.clone());
     traces.slowest = traffic.slowest.as_ref().and_then(|request| traces.of(request)?.trace.clone());
     Ok(())

@@ -264,6 +264,15 @@ impl TrafficLog {
         self.acknowledged.iter().filter(|(by, _)| by == app).map(|(_, id)| id.clone()).collect()
     }
 
+    /// Shows an operation of a workload in the live display, with its time if it was done.
+    pub(super) fn on_operation(&mut self, took: Option<Duration>) {
+        self.recent.sent += 1;
+        match took {
+            Some(took) => self.recent.latencies.add(took),
+            None => self.recent.failed += 1,
+        }
+    }
+
     /// The requests that finished since the last call.
     pub(super) fn take_recent(&mut self) -> Second {
         std::mem::take(&mut self.recent).second()

@@ -42,7 +42,7 @@ pub(super) fn title(found: &Found, seed: u64) {
 /// Prints the heading of the time line: the cluster, the load and the columns.
 fn heading(scenario: &Scenario, cluster: &ClusterJson) {
     let nodes: Vec<&str> = cluster.nodes.iter().map(|node| node.name.as_str()).collect();
-    if scenario.loads.is_empty() {
+    if scenario.clients().next().is_none() {
         return note(&format!(
             "cluster {} with {}, for {} s\n",
             cluster.name,
@@ -50,7 +50,12 @@ fn heading(scenario: &Scenario, cluster: &ClusterJson) {
             scenario.duration.as_secs_f64()
         ));
     }
-    let rate: f64 = scenario.loads.iter().map(|load| load.rate).sum();
+    let rate: f64 = scenario
+        .loads
+        .iter()
+        .map(|load| load.rate)
+        .chain(scenario.workloads.iter().map(|workload| workload.rate))
+        .sum();
     note(&format!(
         "cluster {} with {}; {rate} requests/s for {} s\n",
         cluster.name,

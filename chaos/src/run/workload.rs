@@ -1,0 +1,268 @@
+//! Runs a workload: sets its clients up, lets them write and read, and at last reads everything from each region.
+
+mod browser;
+mod outcome;
+mod recorder;
+mod values;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use futures_util::future::{join_all, try_join_all};
+use skein_api_client::Client;
+use skein_consistency::{Action, Value};
+use skein_model::random::Seed;
+use skein_model::{MachineId, Random as _, RegionCode};
+use tokio::time::Instant;
+
+use self::browser::{Browser, Exchange};
+use self::recorder::{Log, Recorder};
+use super::error::RunError;
+use super::target::Targets;
+use crate::record::{Analysis, WorkloadRecord};
+use crate::scenario::{Workload, WorkloadKind};
+
+/// How long an app may answer errors before the run, for example because its database starts.
+const WARM_UP: Duration = Duration::from_secs(20);
+const RETRY_PAUSE: Duration = Duration::from_millis(250);
+/// A read asks for one of so many latest items, which are the ones that a replica may lack.
+const RECENT_ITEMS: usize = 5;
+/// The clients in each region that make the final reads.
+const FINAL_READERS: u32 = 8;
+/// After so many failures in a row, a final reader gives up for this round.
+const MAX_FINAL_FAILURES: u32 = 3;
+
+pub(super) struct WorkloadRun<'a> {
+    recorder: Recorder<'a>,
+    clients: Vec<Browser>,
+    /// One for each region. They write nothing, so no cookie leads them to the primary.
+    final_readers: Vec<Browser>,
+}
+
+/// A client, with the final reads that it has to make.
+struct FinalReader {
+    browser: Browser,
+    unread: Vec<Action>,
+}
+
+impl<'a> WorkloadRun<'a> {
+    /// Waits until the app works, and sends the requests for set-up.
+    pub(super) async fn set_up(
+        workload: &'a Workload,
+        targets: &Targets,
+        api: &Client,
+    ) -> Result<Self, RunError> {
+        let recorder = Recorder::new(workload, api.clone());
+        let regions =
+            workload.from.iter().flat_map(|region| std::iter::repeat_n(region, workload.clients as usize));
+        let browsers = regions.chain(&workload.from).zip(1..).map(|(region, number)| {
+            Browser::new(
+                number,
+                *region,
+                &targets.endpoints[&(workload.app.clone(), *region)],
+                workload.timeout,
+            )
+        });
+        let mut clients: Vec<Browser> = browsers.collect::<Result<_, _>>()?;
+        let first_reader = clients.len() - workload.from.len();
+        join_all(clients[first_reader..].iter().map(|browser| warm_up(&recorder, browser.clone()))).await;
+        try_join_all(clients.iter_mut().map(|browser| set_up(workload, browser))).await?;
+        Ok(Self { recorder, final_readers: clients.split_off(first_reader), clients })
+    }
+
+    /// Writes and reads for `duration`. `report` gets the time of each operation, or `None` if it was not done.
+    pub(super) async fn play(
+        &mut self,
+        began: Instant,
+        duration: Duration,
+        seed: u64,
+        report: &dyn Fn(Option<Duration>),
+    ) {
+        let recorder = &self.recorder;
+        let interval_s = self.clients.len() as f64 / recorder.workload.rate;
+        let play = async |browser: &mut Browser| {
+            let mut rng = Seed::new(seed).child(&format!("{} {}", recorder.workload.name, browser.number));
+            let mut due_s = interval_s * rng.fraction();
+            let mut own_write = None;
+            while due_s < duration.as_secs_f64() {
+                // A browser shows the result of a write at once.
+                if own_write.is_none() {
+                    tokio::time::sleep_until(began + Duration::from_secs_f64(due_s)).await;
+                }
+                let action = next_action(
+                    recorder.workload,
+                    &mut recorder.log.borrow_mut(),
+                    own_write.take(),
+                    &mut rng,
+                );
+                let started = Instant::now();
+                let index = recorder.perform(browser, action, began).await;
+                let record = &recorder.log.borrow().history[index];
+                if let Action::Write { key, value } = record.operation.action
+                    && record.is_done()
+                {
+                    own_write = Some((key, value));
+                }
+                report(record.is_done().then(|| started.elapsed()));
+                due_s = (due_s + interval_s * (0.5 + rng.fraction())).max(began.elapsed().as_secs_f64());
+            }
+        };
+        join_all(self.clients.iter_mut().map(&play)).await;
+    }
+
+    /// Makes the final reads, and judges the history. `regions` has those of the Machines.
+    pub(super) async fn finish(
+        self,
+        began: Instant,
+        regions: &BTreeMap<MachineId, RegionCode>,
+    ) -> WorkloadRecord {
+        let Self { recorder, final_readers, .. } = self;
+        let workload = recorder.workload;
+        let mut readers = share_out(everything(workload, &recorder.log.borrow()), &final_readers);
+        let deadline = Instant::now() + workload.settle;
+        loop {
+            let rounds = join_all(readers.iter_mut().map(|reader| reader.read(&recorder, began))).await;
+            recorder.finish_lookups().await;
+            if Instant::now() >= deadline {
+                break;
+            }
+            repeat_unsettled(workload, &mut recorder.log.borrow_mut(), readers.iter_mut().zip(rounds));
+            if readers.iter().all(|reader| reader.unread.is_empty()) {
+                break;
+            }
+            tokio::time::sleep(RETRY_PAUSE).await;
+        }
+        let Log { mut history, without_id, .. } = recorder.log.take();
+        for record in &mut history {
+            record.served_from = record.machine.and_then(|machine| regions.get(&machine).copied());
+        }
+        WorkloadRecord {
+            name: workload.name.clone(),
+            kind: workload.kind,
+            expect: workload.expect.clone(),
+            value_offset: recorder.values.offset,
+            analysis: Analysis::of(workload.kind, &history),
+            history,
+            without_id,
+        }
+    }
+}
+
+/// Reads until the answer is no error of the server. If it stays one, the verdict says so.
+async fn warm_up(recorder: &Recorder<'_>, mut browser: Browser) {
+    let deadline = Instant::now() + WARM_UP;
+    // An id that no write has returned may be an error in itself.
+    let Some(action) = everything(recorder.workload, &Log::default()).pop() else { return };
+    let request = recorder.prepare(&mut browser, &action);
+    while Instant::now() < deadline
+        && !browser.send(request).await.answer.is_ok_and(|answer| answer.status < 500)
+    {
+        tokio::time::sleep(RETRY_PAUSE).await;
+    }
+}
+
+async fn set_up(workload: &Workload, browser: &mut Browser) -> Result<(), RunError> {
+    let region = browser.region;
+    for template in &workload.setup {
+        let Exchange { request, answer, .. } = browser.send(template).await;
+        let failed = |problem: String| RunError::Setup { request: request.clone(), region, problem };
+        let answer = answer.map_err(|problem| failed(format!("failed: {}", problem.text)))?;
+        if answer.status >= 400 {
+            return Err(failed(format!("got {}: {}", answer.status, answer.quote())));
+        }
+        for (name, source) in &template.save {
+            let value = answer
+                .take(source)
+                .ok_or_else(|| failed(format!("got no {{{name}}}: {}", answer.quote())))?;
+            browser.variables.insert(name.clone(), value);
+        }
+    }
+    Ok(())
+}
+
+/// A client reads what it has just written. Otherwise it writes or reads by chance.
+fn next_action(
+    workload: &Workload,
+    log: &mut Log,
+    own_write: Option<(u32, Value)>,
+    rng: &mut Seed,
+) -> Action {
+    let key = own_write.map_or_else(|| rng.below(workload.keys.len()) as u32, |(key, _)| key);
+    let recent = log.readable.keys().rev().take(rng.below(RECENT_ITEMS) + 1).min().copied();
+    let item = own_write.map(|(_, value)| value).filter(|value| log.readable.contains_key(value)).or(recent);
+    let lists = workload.list.is_some() && (workload.read.is_none() || rng.below(2) == 0);
+    let read = match workload.kind {
+        WorkloadKind::Register => Some(Action::Read { key, value: None }),
+        WorkloadKind::Set if lists => Some(Action::list(Vec::new())),
+        WorkloadKind::Set => item.map(|value| Action::Find { value, found: false }),
+    };
+    match read {
+        Some(read) if own_write.is_some() || rng.below(2) == 0 => read,
+        Some(_) | None => {
+            log.last_value += 1;
+            Action::Write { key, value: log.last_value }
+        }
+    }
+}
+
+/// The reads that show all data.
+fn everything(workload: &Workload, log: &Log) -> Vec<Action> {
+    match workload.kind {
+        WorkloadKind::Register => {
+            (0..workload.keys.len() as u32).map(|key| Action::Read { key, value: None }).collect()
+        }
+        WorkloadKind::Set if workload.list.is_some() => vec![Action::list(Vec::new())],
+        WorkloadKind::Set => {
+            log.readable.keys().map(|value| Action::Find { value: *value, found: false }).collect()
+        }
+    }
+}
+
+/// Gives all reads to each region, where several copies of its client make them.
+fn share_out(reads: Vec<Action>, browsers: &[Browser]) -> Vec<FinalReader> {
+    let mut readers = Vec::new();
+    for (copy, share) in reads.chunks(reads.len().div_ceil(FINAL_READERS as usize).max(1)).enumerate() {
+        for mut browser in browsers.iter().cloned() {
+            browser.number += (copy * browsers.len()) as u32;
+            readers.push(FinalReader { browser, unread: share.to_vec() });
+        }
+    }
+    readers
+}
+
+impl FinalReader {
+    /// Returns the indexes of its reads in the history.
+    async fn read(&mut self, recorder: &Recorder<'_>, began: Instant) -> Vec<usize> {
+        let mut indexes = Vec::new();
+        let mut failures = 0;
+        while failures < MAX_FINAL_FAILURES
+            && let Some(action) = self.unread.pop()
+        {
+            let index = recorder.perform(&mut self.browser, action, began).await;
+            let record = &mut recorder.log.borrow_mut().history[index];
+            record.operation.is_final = true;
+            failures = if record.is_done() { 0 } else { failures + 1 };
+            indexes.push(index);
+        }
+        indexes
+    }
+}
+
+/// Hands the reads back that have failed or miss a write. They are then no final ones.
+fn repeat_unsettled<'r>(
+    workload: &Workload,
+    log: &mut Log,
+    rounds: impl Iterator<Item = (&'r mut FinalReader, Vec<usize>)>,
+) {
+    let incomplete: BTreeSet<usize> =
+        workload.kind.check(&log.history).lost.iter().map(|missed| missed.read).collect();
+    for (reader, indexes) in rounds {
+        for index in indexes {
+            let record = &mut log.history[index];
+            if !record.is_done() || incomplete.contains(&index) {
+                record.operation.is_final = false;
+                reader.unread.push(record.operation.action.clone());
+            }
+        }
+    }
+}
