@@ -2,6 +2,7 @@
 
 use maud::{DOCTYPE, Markup, PreEscaped, html};
 
+use super::history;
 use super::plot::{Axis, Series, Shape, lanes, plot};
 use crate::record::{FailureKind, Finding, Outcome, RunRecord, TimelineEntry, TimelineEntryKind};
 use crate::units::seconds;
@@ -65,11 +66,14 @@ fn badge(outcome: Outcome) -> Markup {
 fn section(run: &RunRecord) -> Markup {
     let nodes: Vec<&str> = run.nodes.iter().map(|node| node.as_str()).collect();
     let RunRecord { traffic, verdicts, .. } = run;
+    let operations = || run.workloads.iter().flat_map(|workload| &workload.history);
+    let sent = traffic.sent + operations().count() as u64;
+    let failed = traffic.failed + operations().filter(|record| !record.is_done()).count() as u64;
     html! {
         section id=(run.scenario) {
             h2 { (run.title) " " (badge(verdicts.outcome())) }
             p.facts {
-                (traffic.sent) " requests in " (seconds(run.length_ms)) ", " (traffic.failed) " failed · "
+                (sent) " requests in " (seconds(run.length_ms)) ", " (failed) " failed · "
                 (nodes.join(", ")) " · " (run.began)
             }
             p.repeat { "Repeat it: " code { (run.repeat) } }
@@ -104,9 +108,10 @@ fn findings(question: &str, findings: &[Finding], run: &RunRecord) -> Markup {
     html! {
         h3 { (question) " " @if all_held { span.held { "Yes" } } @else { span.broken { "No" } } }
         ul {
-            @for Finding { expected, held, observed, evidence, example, .. } in findings {
+            @for Finding { expected, held, observed, evidence, example, proof, .. } in findings {
                 li.held[*held].broken[!*held] {
                     (expected) ": " strong { (observed) }
+                    (history::proof(proof, run))
                     @if !evidence.is_empty() {
                         @if evidence.iter().all(|line| failures.contains(line)) {
                             " (" a href={ "#" (failures_id(run)) } { "examples" } ")"
@@ -114,6 +119,7 @@ fn findings(question: &str, findings: &[Finding], run: &RunRecord) -> Markup {
                             pre { (evidence.join("\n")) }
                         }
                     }
+                    (history::traces(proof, run))
                     @if let Some(example) = example {
                         details { summary { "An example: trace " (example.span.trace_id) } pre { (example.lines.join("\n")) } }
                     }
@@ -145,13 +151,19 @@ fn plots(run: &RunRecord) -> Markup {
         color: None,
     });
     let answers: Vec<Series<'_>> = answers.collect();
-    let longest = traffic.answers.values().map(Vec::len).chain([traffic.seconds.len()]).max();
+    let last_operations = run.workloads.iter().filter_map(|workload| workload.history.last());
+    let of_workloads = last_operations.map(|last| last.operation.end_us.div_ceil(1_000_000) as usize);
+    let longest =
+        traffic.answers.values().map(Vec::len).chain(of_workloads).chain([traffic.seconds.len()]).max();
     let axis = Axis { seconds: longest.unwrap_or_default().max(1), faults: &run.faults, steps: &run.steps };
     html! {
         div.panel {
             @if !run.faults.is_empty() || !run.steps.is_empty() { (lanes(axis)) }
-            (plot("Requests", "1/s", Shape::Areas, &requests, axis))
-            (plot("Time to the answer", "ms", Shape::Lines, &times, axis))
+            @if traffic.sent > 0 {
+                (plot("Requests", "1/s", Shape::Areas, &requests, axis))
+                (plot("Time to the answer", "ms", Shape::Lines, &times, axis))
+            }
+            @for workload in &run.workloads { (history::plots(workload, axis)) }
             @if !answers.is_empty() {
                 (plot("Answers of the Machines in", "1/s", Shape::Areas, &answers, axis))
             }

@@ -1,5 +1,6 @@
 //! Reports of runs as files: a page for people, and JUnit XML for CI systems. Both are made from records alone.
 
+mod history;
 mod html;
 mod junit;
 mod plot;

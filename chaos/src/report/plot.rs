@@ -6,7 +6,7 @@ use maud::{Markup, html};
 
 use crate::record::{FaultRecord, StepRecord};
 
-const WIDTH: f64 = 900.0;
+pub(super) const WIDTH: f64 = 900.0;
 const HEIGHT: f64 = 150.0;
 /// The height of the row of a fault.
 const LANE: f64 = 22.0;
@@ -176,7 +176,7 @@ fn push(points: &mut String, x: f64, y: f64) {
     let _infallible = write!(points, "{x:.1},{y:.1} ");
 }
 
-fn number(value: f64) -> String {
+pub(super) fn number(value: f64) -> String {
     format!("{value:.1}")
 }
 

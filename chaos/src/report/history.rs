@@ -1,0 +1,94 @@
+//! The pictures of a workload: its operations and staleness over time, and the time line of a proof.
+
+use maud::{Markup, html};
+use skein_consistency::Outcome;
+
+use super::plot::{Axis, Series, Shape, WIDTH, number, plot};
+use crate::record::{ProofStep, RunRecord, WorkloadRecord};
+
+/// The height of a row, with its label above its bar.
+const ROW: f64 = 32.0;
+const BAR: f64 = 10.0;
+/// The number of parts of the time axis.
+const TICKS: u32 = 6;
+
+pub(super) fn plots(workload: &WorkloadRecord, axis: Axis<'_>) -> Markup {
+    let outcomes = [
+        (Outcome::NotDone, "not done", "bad"),
+        (Outcome::Unknown, "unknown", "c0"),
+        (Outcome::Done, "done", "good"),
+    ];
+    let operations = outcomes.map(|(outcome, name, color)| {
+        let mut values = vec![0.0; axis.seconds];
+        for record in workload.history.iter().filter(|record| record.operation.outcome == outcome) {
+            values[((record.operation.start_us / 1_000_000) as usize).min(axis.seconds - 1)] += 1.0;
+        }
+        Series { name, values, color: Some(color) }
+    });
+    let regions = workload.analysis.staleness_ms.iter();
+    let staleness: Vec<Series<'_>> = regions
+        .map(|(region, values)| Series { name: region.as_str(), values: values.clone(), color: None })
+        .collect();
+    html! {
+        (plot(&format!("{}: operations", workload.name), "1/s", Shape::Areas, &operations, axis))
+        (plot(&format!("{}: staleness of reads in", workload.name), "ms", Shape::Lines, &staleness, axis))
+    }
+}
+
+struct Row<'r> {
+    class: &'static str,
+    label: &'r str,
+    from_s: f64,
+    to_s: f64,
+}
+
+/// Draws a row for each operation of a proof, and for each fault of that time.
+pub(super) fn proof(proof: &[ProofStep], run: &RunRecord) -> Markup {
+    let Some([from_ms, to_ms]) = ProofStep::span_ms(proof) else { return html! {} };
+    let margin_s = (to_ms - from_ms).max(1) as f64 / 1e4;
+    let left_s = (from_ms as f64 / 1e3 - margin_s).max(0.0);
+    let right_s = to_ms as f64 / 1e3 + margin_s;
+    let x = |second: f64| ((second - left_s) / (right_s - left_s)).clamp(0.0, 1.0) * WIDTH;
+    let faults = run.faults.iter().filter(|fault| fault.overlaps(from_ms, to_ms)).map(|fault| Row {
+        class: "lane",
+        label: fault.injected_as.as_ref().unwrap_or(&fault.text),
+        from_s: fault.at_ms as f64 / 1e3,
+        to_s: fault.healed_ms.map_or(right_s, |healed| healed as f64 / 1e3),
+    });
+    let operations = proof.iter().map(|ProofStep { text, operation: record }| Row {
+        class: if record.operation.action.is_write() { "operation c1" } else { "operation c2" },
+        label: text,
+        from_s: record.operation.start_us as f64 / 1e6,
+        to_s: record.operation.end_us as f64 / 1e6,
+    });
+    let rows: Vec<Row<'_>> = faults.chain(operations).collect();
+    let height = ROW * rows.len() as f64;
+    html! {
+        svg.proof viewBox={ "0 0 " (WIDTH) " " (height + 20.0) } role="img" aria-label="The operations that prove it" {
+            @for tick in 1..TICKS {
+                @let second = left_s + (right_s - left_s) * f64::from(tick) / f64::from(TICKS);
+                line.grid x1=(number(x(second))) x2=(number(x(second))) y1="0" y2=(height) {}
+                text x=(number(x(second))) y=(height + 14.0) text-anchor="middle" { (format!("{second:.3} s")) }
+            }
+            @for (index, row) in rows.iter().enumerate() {
+                @let top = index as f64 * ROW;
+                @let from = x(row.from_s);
+                @let to = x(row.to_s).max(from + 3.0);
+                @let (label_x, anchor) = if from < WIDTH / 2.0 { (from, "start") } else { (to, "end") };
+                text.name x=(number(label_x)) y=(top + 14.0) text-anchor=(anchor) { (row.label) }
+                rect class=(row.class) x=(number(from)) y=(top + 19.0) width=(number(to - from)) height=(BAR) rx="2" {}
+            }
+        }
+    }
+}
+
+/// The traces of the operations of a proof.
+pub(super) fn traces(proof: &[ProofStep], run: &RunRecord) -> Markup {
+    html! {
+        @for step in proof {
+            @if let Some(trace) = run.traces.operations.iter().find(|trace| trace.span.trace_id == step.operation.trace_id) {
+                details { summary { "Trace: " (step.text) } pre { (trace.lines.join("\n")) } }
+            }
+        }
+    }
+}
