@@ -14,6 +14,7 @@ mod confirm;
 mod display;
 mod engine;
 mod error;
+pub mod explore;
 mod fault;
 mod history;
 mod inventory;

@@ -1,0 +1,9 @@
+//! The decisions of `skein chaos explore`: which schedules of faults to try, and how to shrink one that fails.
+
+mod draw;
+mod schedule;
+mod shrink;
+
+pub use draw::{Drawer, FaultKinds, UnknownKind};
+pub use schedule::{Bounds, Schedule};
+pub use shrink::Shrinker;
