@@ -25,6 +25,8 @@ pub(crate) struct ChaosArgs {
 enum ChaosCommand {
     /// Runs scenarios: faults under load, with a verdict
     Run(run::RunArgs),
+    /// Tries random faults until the app fails, and writes the smallest scenario that shows it
+    Explore(run::explore::ExploreArgs),
     /// Injects a fault
     #[command(after_help = "Faults:\n\
         \x20 kill NODE                         SIGKILL; healed by starting it again\n\
@@ -137,6 +139,7 @@ pub(crate) async fn run(
 ) -> anyhow::Result<ExitCode> {
     match args.command {
         ChaosCommand::Run(args) => return Ok(run::run(args, ctx, interpreter).await),
+        ChaosCommand::Explore(args) => return Ok(run::explore::run(args, ctx, interpreter).await),
         ChaosCommand::Inject(args) => {
             let inject = args.into_request()?;
             let active = ctx.client()?.inject(&inject).await?;
@@ -217,9 +220,10 @@ mod tests {
     fn inject(line: &str) -> anyhow::Result<InjectJson> {
         match Line::try_parse_from(line.split(' '))?.args.command {
             ChaosCommand::Inject(args) => args.into_request(),
-            ChaosCommand::Run(_) | ChaosCommand::List | ChaosCommand::Heal { .. } => {
-                Err(anyhow!("not inject"))
-            }
+            ChaosCommand::Run(_)
+            | ChaosCommand::Explore(_)
+            | ChaosCommand::List
+            | ChaosCommand::Heal { .. } => Err(anyhow!("not inject")),
         }
     }
 

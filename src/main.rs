@@ -227,7 +227,7 @@ enum Verb {
     Explain(explain::ExplainArgs),
     /// Writes the dashboard with the last minutes into one HTML file, which can be opened without Skein
     Snapshot(snapshot::SnapshotArgs),
-    /// Faults and scenarios: run, inject, heal, list
+    /// Faults and scenarios: run, explore, inject, heal, list
     Chaos(chaos::ChaosArgs),
     /// Shows the version, format level and commit of this binary
     Version,
@@ -290,10 +290,12 @@ fn parse() -> Result<Cli, clap::Error> {
     Cli::from_arg_matches_mut(&mut matches).map_err(|error| error.format(&mut command))
 }
 
-/// Whether a command line is `skein chaos run`, whose exit codes 1 and 2 are verdicts.
+/// Whether a command line is `skein chaos run` or `explore`, whose exit codes 1 and 2 are verdicts.
 fn runs_scenarios(args: impl Iterator<Item = OsString>) -> bool {
     let mut words = args.skip(1).skip_while(|word| word != "chaos").skip(1);
-    words.find(|word| !word.as_encoded_bytes().starts_with(b"-")).is_some_and(|word| word == "run")
+    words
+        .find(|word| !word.as_encoded_bytes().starts_with(b"-"))
+        .is_some_and(|word| word == "run" || word == "explore")
 }
 
 fn run(verb: Verb, ctx: &Ctx) -> anyhow::Result<ExitCode> {

@@ -5,37 +5,31 @@ pub(crate) mod api;
 mod args;
 mod deploys;
 mod display;
+pub(crate) mod explore;
 mod find;
+mod once;
 mod prepare;
 mod project;
 mod reports;
 
 use std::path::PathBuf;
-use std::pin::{Pin, pin};
+use std::pin::pin;
 use std::process::ExitCode;
 
-use anyhow::{Context as _, anyhow, bail};
+use anyhow::Context as _;
 use clap::Args;
 use serde::Serialize;
-use skein_api_client::Client;
-use skein_chaos::{Lease, Outcome, RunRecord, builtins, parse_scenario};
-use skein_model::AppName;
+use skein_chaos::{Outcome, RunRecord, builtins, parse_scenario};
 
 use self::args::ProjectArgs;
-use self::display::{LiveDisplay, Terminal};
-use self::find::Found;
+use self::display::Terminal;
+pub(crate) use self::once::NOT_RUN;
+use self::once::{FAILED, NOT_CONFIRMED, random_seed, run_one};
 pub(crate) use self::prepare::Interpreter;
 use self::prepare::RunContext;
 use crate::ctx::Ctx;
 use crate::out;
 use crate::signals::Signals;
-
-/// The exit code when an app or the cluster did not do what a scenario expects.
-const FAILED: u8 = 1;
-/// The exit code when a fault was not confirmed.
-const NOT_CONFIRMED: u8 = 2;
-/// The exit code when a scenario could not be run, for example because of a wrong option, or was interrupted.
-pub(crate) const NOT_RUN: u8 = 3;
 
 /// The arguments of `skein chaos run`.
 #[derive(Debug, Args)]
@@ -157,11 +151,6 @@ async fn run_all(args: RunArgs, ctx: &Ctx, interpreter: Interpreter) -> anyhow::
     Ok(exit_code(&runs, !not_run.is_empty()))
 }
 
-/// A seed that is short enough to be typed again.
-fn random_seed() -> u64 {
-    fastrand::u64(..100_000)
-}
-
 /// The exit code of the command: that of a failure if there is one, else that of a scenario that could not be run, else
 /// that of a fault that was not confirmed.
 fn exit_code(runs: &[RunRecord], some_not_run: bool) -> ExitCode {
@@ -174,58 +163,5 @@ fn exit_code(runs: &[RunRecord], some_not_run: bool) -> ExitCode {
         NOT_CONFIRMED.into()
     } else {
         ExitCode::SUCCESS
-    }
-}
-
-/// Runs a scenario on its own cluster, or on the running one. Returns `None` if `interruption` completed first.
-async fn run_one(
-    context: &RunContext,
-    found: &Found,
-    seed: u64,
-    mut interruption: Pin<&mut dyn Future<Output = ()>>,
-    display: &mut dyn LiveDisplay,
-) -> anyhow::Result<Option<RunRecord>> {
-    let own = match &context.running {
-        Some(_) => None,
-        None => tokio::select! {
-            own = context.launch(&found.scenario) => Some(own?),
-            // Dropping the launch kills the nodes.
-            () = &mut interruption => return Ok(None),
-        },
-    };
-    let cluster = own.as_ref().map_or_else(|| context.running.clone(), |own| Some(own.describe()));
-    let cluster = cluster.context("invariant: there is a cluster")?;
-    let client = Client::internal(&cluster.api.url, &cluster.api.token);
-    // The name must be new, because the end of the lease destroys these apps.
-    let scratch_app: AppName = format!("chaos-{:x}", fastrand::u32(..)).parse()?;
-    let scenario_apps = found.scenario.apps.iter().map(|app| app.name.clone());
-    let apps = scenario_apps.chain([scratch_app.clone()]).collect();
-    let lease = Lease::take(client, &found.name, apps).await;
-    let mut lease = lease.map_err(|error| anyhow!(error))?;
-    let result = tokio::select! {
-        record = context.run(own.as_ref(), &cluster, found, seed, scratch_app, display) => record.map(Some),
-        () = interruption => Ok(None),
-        () = lease.until_lost() => {
-            if let Some(own) = own {
-                own.down().await?;
-            }
-            bail!(
-                "the cluster has ended this run and healed its faults, because the run was silent for several \
-                 seconds; run it again"
-            )
-        }
-    };
-    let undone = match own {
-        // The faults end with the cluster.
-        Some(own) => own.down().await,
-        None => lease.end().await.map_err(|error| anyhow!(error)),
-    };
-    match (result, undone) {
-        (result, Ok(())) => result,
-        (Ok(Some(record)), Err(error)) => Ok(Some(record.with_failed_cleanup(format!("{error:#}")))),
-        (Ok(None), Err(error)) => Err(error.context("undo the effects of the scenario")),
-        (Err(first), Err(error)) => {
-            Err(error.context(format!("{first:#}; undo the effects of the scenario")))
-        }
     }
 }

@@ -57,6 +57,11 @@ pub fn parse_in(text: &str, surroundings: &Surroundings<'_>) -> Result<Scenario,
 fn read(fields: &mut Table<'_, '_>, surroundings: &Surroundings<'_>) -> Option<Scenario> {
     let title = fields.required("title", "what happens in the world, in one sentence", value::sentence);
     let text = fields.optional("text", value::text);
+    // The reader of the file has used it already.
+    fields.optional("directory", |value| {
+        value::text(value)?;
+        surroundings.files().and_then(|files| files.check_directory()).map_err(|error| error.to_string())
+    });
     let cluster = fields.table("cluster", cluster);
     let cluster = cluster.unwrap_or_else(|| ClusterSpec {
         nodes: skein_testbed::by_regions(DEFAULT_REGIONS, &Regions::default()).unwrap_or_default(),

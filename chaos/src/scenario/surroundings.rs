@@ -16,6 +16,8 @@ pub struct Surroundings<'a> {
 
 /// Reads the files that a scenario names, relative to its own.
 pub trait ProjectFiles {
+    /// Checks that the directory exists at which paths begin.
+    fn check_directory(&self) -> Result<(), FileError>;
     /// Checks a `fly.toml`.
     fn app(&self, path: &str) -> Result<AppFile, FileError>;
     /// Checks a file with secrets.

@@ -25,9 +25,10 @@ use tokio_util::sync::CancellationToken;
 use super::args::ProjectArgs;
 use super::display::LiveDisplay;
 use super::find::{self, Found};
+use super::once::{random_seed, run_one};
 use super::prepare::{self, Interpreter, RunContext};
 use super::project::Project;
-use super::{ListedScenario, list, random_seed, run_one};
+use super::{ListedScenario, list};
 use crate::ctx::{Ctx, Environment};
 use crate::runtime;
 

@@ -17,6 +17,15 @@ pub(super) trait LiveDisplay {
     fn progress(&mut self, progress: RunProgress);
 }
 
+/// Shows nothing.
+pub(super) struct Silent;
+
+impl LiveDisplay for Silent {
+    fn begin(&mut self, _: &Scenario, _: &ClusterJson) {}
+
+    fn progress(&mut self, _: RunProgress) {}
+}
+
 /// Prints the time line on stderr.
 pub(super) struct Terminal;
 

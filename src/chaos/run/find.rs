@@ -17,7 +17,8 @@ pub(super) struct Found {
     /// The argument that names it again.
     pub(super) argument: String,
     pub(super) scenario: Scenario,
-    /// The directory of its file; `None` for a built-in one.
+    pub(super) text: String,
+    /// The directory at which its paths begin; `None` for a built-in one.
     pub(super) directory: Option<PathBuf>,
 }
 
@@ -64,7 +65,13 @@ pub(super) fn built_in(builtin: &Builtin) -> anyhow::Result<Found> {
     let scenario = parse_scenario(builtin.text);
     let scenario =
         scenario.map_err(|_| anyhow!("invariant: built-in scenarios are valid: {}", builtin.file))?;
-    Ok(Found { name: builtin.name.to_owned(), argument: builtin.name.to_owned(), scenario, directory: None })
+    Ok(Found {
+        name: builtin.name.to_owned(),
+        argument: builtin.name.to_owned(),
+        scenario,
+        directory: None,
+        text: builtin.text.to_owned(),
+    })
 }
 
 fn file(path: &Path, project: &Project) -> anyhow::Result<Found> {
@@ -76,7 +83,16 @@ fn file(path: &Path, project: &Project) -> anyhow::Result<Found> {
     let text = text::read_file(path)
         .with_context(|| format!("read {shown}"))?
         .with_context(|| format!("{shown} is gone"))?;
-    let directory = ScenarioDirectory(std::path::absolute(path)?.with_file_name(""));
+    of_text(path, text, project)
+}
+
+/// Reads a scenario as if it were in the file `path`.
+pub(super) fn of_text(path: &Path, text: String, project: &Project) -> anyhow::Result<Found> {
+    let shown = path.display().to_string();
+    // The reader of scenarios reports the mistakes.
+    let table: toml::Table = text.parse().unwrap_or_default();
+    let named = table.get("directory").and_then(toml::Value::as_str).unwrap_or_default();
+    let directory = ScenarioDirectory(std::path::absolute(path)?.with_file_name("").join(named));
     let surroundings = Surroundings {
         files: Some(&directory),
         apps: Some(project.names.clone()),
@@ -87,5 +103,5 @@ fn file(path: &Path, project: &Project) -> anyhow::Result<Found> {
         anyhow!("{shown} is not a valid scenario; its mistakes are listed above")
     })?;
     let name = path.file_stem().map_or_else(|| shown.clone(), |name| name.to_string_lossy().into_owned());
-    Ok(Found { name, argument: shown, scenario, directory: Some(directory.0) })
+    Ok(Found { name, argument: shown, scenario, directory: Some(directory.0), text })
 }

@@ -54,7 +54,7 @@ impl Project {
     }
 }
 
-/// The absolute path of the directory of a scenario's file.
+/// The absolute path of the directory at which the paths of a scenario begin.
 pub(super) struct ScenarioDirectory(pub(super) PathBuf);
 
 impl ScenarioDirectory {
@@ -69,6 +69,10 @@ fn invalid(error: anyhow::Error) -> FileError {
 }
 
 impl ProjectFiles for ScenarioDirectory {
+    fn check_directory(&self) -> Result<(), FileError> {
+        self.existing("").map(drop)
+    }
+
     fn app(&self, path: &str) -> Result<AppFile, FileError> {
         let App { name, config, serves_http, .. } =
             App::read(&find_config(&self.existing(path)?)).map_err(invalid)?;
