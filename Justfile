@@ -73,6 +73,10 @@ test-full:
 test-servers:
     .ci/count-tests cargo test --workspace --locked --no-fail-fast --test e2e --test acceptance --test servers -- {{ servers }}
 
+# The checks of histories against PostgreSQL and etcd, and `skein chaos explore` against five bugs and 20 seeds without any.
+test-explore *names:
+    cargo test --workspace --locked --test explore -- --nocapture --test-threads 4 "$@"
+
 # Set-up, restart, crash, upgrades, reboot and removal of a server with systemd and ufw, in QEMU; see tests/systemd/run.
 test-systemd program="":
     [ -n "$1" ] || cargo build --release --locked --bin skein

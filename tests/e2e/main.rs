@@ -76,3 +76,4 @@ mod unheard_nodes;
 mod version;
 mod volumes;
 mod waiting_faults;
+mod workloads;

@@ -1,0 +1,179 @@
+//! The checks of histories against systems whose behaviour is published, and `skein chaos explore` against an app with
+//! known bugs. Each test prints its rows to stderr.
+
+#![allow(clippy::unwrap_used, reason = "a test fails by panicking, its helpers too")]
+#![allow(clippy::print_stderr, reason = "the rows are the result")]
+
+#[allow(dead_code, reason = "the acceptance tests use the rest")]
+#[path = "../acceptance/install.rs"]
+mod install;
+#[macro_use]
+#[path = "../support/mod.rs"]
+mod support;
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+use std::time::Duration;
+
+use serde_json::Value;
+
+use crate::support::cluster::{TestEnvironment, json_string};
+use crate::support::process::run;
+
+const TIMEOUT: Duration = Duration::from_secs(20 * 60);
+/// The time in which `explore` has to find a bug.
+const FINDING_MS: u64 = 5 * 60_000;
+
+/// A copy of an example, with its packages.
+struct Example {
+    environment: TestEnvironment,
+    scenario: String,
+}
+
+impl Example {
+    fn new(name: &str, scenario: &str) -> Self {
+        let environment = TestEnvironment::new();
+        let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("examples").join(name);
+        let copy = environment.path().join("example");
+        run(Command::new("cp").arg("-r").args([&source, &copy]), TIMEOUT).expect_success();
+        if let Ok(packages) = fs::read_to_string(copy.join("web/requirements.txt")) {
+            install::python_packages(&Vec::from_iter(packages.lines()), &copy.join("web/.venv")).unwrap();
+        }
+        Self { environment, scenario: fs::read_to_string(copy.join(scenario)).unwrap() }
+    }
+
+    /// Runs `skein chaos` with a scenario that has this text, and returns its JSON.
+    fn chaos(&self, args: &str, scenario: &str, exit_code: i32) -> Value {
+        let file = self.environment.path().join("example/test.toml");
+        // Several clusters share this host.
+        fs::write(&file, format!("{scenario}\n[expect]\nagree_within = '20s'")).unwrap();
+        let result = run(
+            self.environment.command().arg("chaos").args(args.split(' ')).arg(file).arg("--json"),
+            TIMEOUT,
+        );
+        let json: Value = serde_json::from_str(&result.stdout).expect(&result.stderr);
+        let verdicts = json.get("record").unwrap_or(&json["runs"][0]).get("verdicts").unwrap_or_default();
+        assert_eq!(result.status.code(), Some(exit_code), "{}\n{verdicts:#}", result.stderr);
+        json
+    }
+
+    /// Checks that a run breaks exactly the expectations with these words.
+    fn row(&self, title: &str, scenario: &str, expected: &[&str]) {
+        let json = self.chaos("run --seed 1", scenario, i32::from(!expected.is_empty()));
+        let findings = json["runs"][0]["verdicts"]["survived"].as_array().unwrap();
+        let line = |finding: &Value| {
+            format!("{}: {}", json_string(&finding["expected"]), json_string(&finding["observed"]))
+        };
+        let broken: Vec<String> =
+            findings.iter().filter(|finding| finding["held"] == false).map(line).collect();
+        eprintln!("{title} ({}): broken: {broken:?}", json_string(&findings[0]["observed"]));
+        assert!(
+            broken.len() == expected.len()
+                && broken.iter().zip(expected).all(|(line, words)| line.contains(words))
+        );
+    }
+
+    fn with_bug(&self, bug: &str) -> String {
+        self.scenario.replace("BUG = \"\"", &format!("BUG = {bug:?}"))
+    }
+
+    fn switched_on(&self) -> String {
+        self.scenario.replace("\"false\"", "\"true\"")
+    }
+}
+
+#[test]
+fn system_postgres_has_stale_reads_only_at_its_replica() {
+    const LAG: &str = "[[fault]]\nat = '2s'\nfor = '4s'\ninject = 'partition db@iad db@lhr'";
+    let orders = Example::new("orders", "orders.toml");
+    orders.row(
+        "PostgreSQL, reads from a replica",
+        &(orders.with_bug("replica-read") + LAG),
+        &["its own writes", "stale"],
+    );
+    orders.row("PostgreSQL, reads from the primary", &(orders.with_bug("") + LAG), &[]);
+}
+
+#[test]
+fn system_postgres_loses_writes_in_a_failover_unless_it_replicates_synchronously() {
+    let orders = Example::new("orders", "failover.toml");
+    orders.row("PostgreSQL, asynchronous failover", &orders.scenario, &["is lost"]);
+    orders.row("PostgreSQL, synchronous failover", &orders.switched_on(), &[]);
+}
+
+#[test]
+fn system_etcd_is_linearizable_unless_its_reads_are_serializable() {
+    let etcd = Example::new("etcd", "settings.toml");
+    etcd.row("etcd, default reads", &etcd.scenario, &[]);
+    etcd.row("etcd, serializable reads", &etcd.switched_on(), &["linearizable"]);
+}
+
+/// `symptoms` has words of the expectations that the bug can break first.
+fn find(bug: &str, symptoms: &[&str]) {
+    let orders = Example::new("orders", "orders.toml");
+    let json = orders.chaos("explore --seed 1", &orders.with_bug(bug), 1);
+    let failure = &json["failure"];
+    let expected = json_string(&failure["expected"]);
+    let after_ms = failure["found_after_ms"].as_u64().unwrap();
+    eprintln!(
+        "{bug}: `{expected}` fails after {} s; shrunk to {}, which failed {} of {} times",
+        after_ms / 1_000,
+        failure["faults"],
+        failure["failed_repeats"],
+        failure["repeats"]
+    );
+    assert!(symptoms.iter().any(|words| expected.contains(words)));
+    assert!(
+        after_ms <= FINDING_MS
+            && failure["faults"].as_array().unwrap().len() <= 2
+            && failure["failed_repeats"] != 0
+    );
+}
+
+#[test]
+fn bug_of_acknowledging_before_the_commit_is_found() {
+    find("early-ack", &["is lost", "its own writes"]);
+}
+
+#[test]
+fn bug_of_retrying_a_write_is_found() {
+    find("blind-retry", &["applied twice"]);
+}
+
+#[test]
+fn bug_of_having_no_timeout_is_found() {
+    find("no-timeout", &["answers within"]);
+}
+
+#[test]
+fn bug_of_reading_from_a_replica_is_found() {
+    find("replica-read", &["its own writes", "stale"]);
+}
+
+#[test]
+fn bug_of_never_reconnecting_is_found() {
+    find("no-reconnect", &["after healing"]);
+}
+
+/// Each seed has one run without faults and one with five.
+fn survive(seeds: std::ops::RangeInclusive<u32>) {
+    let orders = Example::new("orders", "orders.toml");
+    for seed in seeds {
+        let json = orders.chaos(&format!("explore --for 1s --seed {seed}"), &orders.scenario, 0);
+        eprintln!(
+            "no bug, seed {seed}: no alarm; {} of {} faults confirmed",
+            json["faults_confirmed"], json["faults_injected"]
+        );
+    }
+}
+
+#[test]
+fn app_without_bugs_survives_seeds_1_to_10() {
+    survive(1..=10);
+}
+
+#[test]
+fn app_without_bugs_survives_seeds_11_to_20() {
+    survive(11..=20);
+}
