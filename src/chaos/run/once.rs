@@ -28,16 +28,13 @@ pub(super) async fn run_one(
     context: &RunContext,
     found: &Found,
     seed: u64,
-    mut interruption: Pin<&mut dyn Future<Output = ()>>,
+    interruption: Pin<&mut dyn Future<Output = ()>>,
     display: &mut dyn LiveDisplay,
 ) -> anyhow::Result<Option<RunRecord>> {
     let own = match &context.running {
         Some(_) => None,
-        None => tokio::select! {
-            own = context.launch(&found.scenario) => Some(own?),
-            // Dropping the launch kills the nodes.
-            () = &mut interruption => return Ok(None),
-        },
+        // An interruption waits for the launch, which would leave its files behind.
+        None => Some(context.launch(&found.scenario).await?),
     };
     let cluster = own.as_ref().map_or_else(|| context.running.clone(), |own| Some(own.describe()));
     let cluster = cluster.context("invariant: there is a cluster")?;
