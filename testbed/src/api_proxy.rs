@@ -23,7 +23,7 @@ use subtle::ConstantTimeEq as _;
 use tokio::io::copy_bidirectional;
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
-use tokio_util::sync::CancellationToken;
+use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::TaskTracker;
 
 use crate::anycast::Anycast;
@@ -41,7 +41,11 @@ const MAX_DIRECT_PORTS: usize = 200;
 
 /// The running API proxy. Dropping it stops the server.
 #[derive(Debug)]
-pub struct ApiProxy(#[expect(dead_code, reason = "aborts its tasks when it is dropped")] JoinSet<()>);
+pub struct ApiProxy {
+    _server: JoinSet<()>,
+    /// Each open connection keeps the testbed alive, and the testbed's own client keeps some open.
+    _connections: DropGuard,
+}
 
 #[derive(Clone)]
 struct ApiProxyParts {
@@ -56,14 +60,15 @@ impl ApiProxy {
     pub fn serve(testbed: &Testbed, extra_routes: Router) -> Result<Self, TestbedError> {
         let listener = testbed.take_listener().ok_or(TestbedError::AlreadyServed)?;
         let router = router(testbed.clone(), extra_routes);
+        let shutdown = CancellationToken::new();
+        let connections = shutdown.clone().drop_guard();
         let mut tasks = JoinSet::new();
         tasks.spawn(async move {
-            // `serve` returns only if it fails.
-            if let Err(error) = skein_http::serve(listener, router, |_| (), CancellationToken::new()).await {
+            if let Err(error) = skein_http::serve(listener, router, |_| (), shutdown).await {
                 tracing::error!(%error, "the API proxy ended");
             }
         });
-        Ok(Self(tasks))
+        Ok(Self { _server: tasks, _connections: connections })
     }
 }
 

@@ -25,6 +25,7 @@ pub(crate) struct Processes {
 #[derive(Debug, Default)]
 struct Table {
     live: BTreeMap<Pid, watch::Sender<ProcessState>>,
+    is_closed: bool,
 }
 
 /// A process. If it still runs when this is dropped, it is killed and waited for.
@@ -55,6 +56,11 @@ impl Processes {
             }
         });
         Ok(Self { table, _watcher: watcher })
+    }
+
+    /// Leaves all other children of this process alone from now on. They may belong to the next testbed.
+    pub(crate) fn close(&self) {
+        with(&self.table, |table| table.is_closed = true);
     }
 
     /// Starts `command` with a pipe as its standard input.
@@ -96,8 +102,10 @@ impl Table {
                 }
             }
         });
-        #[cfg(target_os = "linux")]
-        orphans::reap(&self.live);
+        if !self.is_closed {
+            #[cfg(target_os = "linux")]
+            orphans::reap(&self.live);
+        }
     }
 }
 

@@ -567,6 +567,7 @@ impl Testbed {
             result?;
         }
         crate::process::wait_for_orphans(Instant::now() + Duration::from_secs(10)).await;
+        self.0.starter.processes.close();
         self.0.collector.stop().await;
         let lock = self.0.lock.lock().unwrap_or_else(PoisonError::into_inner).take();
         let Some(lock) = lock else { return Ok(()) };

@@ -76,6 +76,25 @@ async fn dropped_testbed_leaves_no_process() {
 }
 
 #[tokio::test]
+async fn idle_connection_to_its_api_does_not_keep_a_dropped_testbed_alive() {
+    let dir = tempfile::tempdir().unwrap();
+    let testbed = testbed(&dir, "iad").await;
+    let api_proxy = ApiProxy::serve(&testbed, Router::new()).unwrap();
+    let client = legacy::Client::builder(TokioExecutor::new()).build_http::<Full<Bytes>>();
+    let response =
+        client.get(format!("{}/skein/v1/testbed", testbed.api_url()).parse().unwrap()).await.unwrap();
+    response.collect().await.unwrap();
+    let pid = pids(&testbed)[0];
+    drop((testbed, api_proxy));
+    let ending = async {
+        while alive(pid) {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(20), ending).await.expect("the node still runs");
+}
+
+#[tokio::test]
 async fn second_launch_with_the_same_name_is_refused() {
     let dir = tempfile::tempdir().unwrap();
     let first = testbed(&dir, "iad").await;
