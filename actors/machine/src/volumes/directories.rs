@@ -10,6 +10,7 @@ use skein_model::machine::MachineConfig;
 
 use super::records;
 use crate::protocol::RunAs;
+use crate::user_namespace::NOBODY;
 
 /// Closes the directories of all volumes and of all snapshots to the server's other users. Earlier versions left them
 /// open. Machines in namespaces get their volumes as mounts. `portable` ones need the path, so with `has_portable`
@@ -78,6 +79,8 @@ fn change_owner(directory: &Path, user: Option<RunAs>, range: &Range<u32>) -> io
         Some(user) if (owner.uid(), owner.gid()) == (user.uid, user.gid) => Ok(()),
         // Root in an image gives the files to its other users, and can use them all.
         Some(user) if user.uid == range.start && range.contains(&owner.uid()) => Ok(()),
+        // So does root of the host, but its files are not left to the user of the tenants' Machines.
+        Some(user) if user.uid == 0 && owner.uid() != NOBODY.uid && !ALL_IDS.contains(&owner.uid()) => Ok(()),
         Some(user) => folder_tree::change_owner(directory, user.uid, user.gid),
     }
 }
@@ -147,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn owner_is_changed_for_all_files_of_a_directory() {
+    fn user_gets_all_files_and_root_only_those_of_tenants() {
         if !nix::unistd::geteuid().is_root() {
             return skein_testing::skipped("owner of a volume's files", "not root");
         }
@@ -155,10 +158,14 @@ mod tests {
         fs::create_dir(dir.path().join("sub")).unwrap();
         fs::write(dir.path().join("sub/file"), "x").unwrap();
         change_owner(dir.path(), Some(RunAs { uid: 1234, gid: 1235 }), &(0..0)).unwrap();
+        change_owner(dir.path(), Some(RunAs { uid: 0, gid: 0 }), &(0..0)).unwrap();
         for path in ["", "sub", "sub/file"] {
             let owner = fs::metadata(dir.path().join(path)).unwrap();
             assert_eq!((owner.uid(), owner.gid()), (1234, 1235), "{path}");
         }
+        change_owner(dir.path(), Some(NOBODY), &(0..0)).unwrap();
+        change_owner(dir.path(), Some(RunAs { uid: 0, gid: 0 }), &(0..0)).unwrap();
+        assert_eq!(fs::metadata(dir.path().join("sub/file")).unwrap().uid(), 0);
     }
 
     #[test]
