@@ -8,7 +8,7 @@ use skein_api_types::LinksJson;
 use skein_model::NodeName;
 use skein_model::app_faults::{AppEffect, AppFault};
 use skein_model::node_faults::NodeFaults;
-use skein_testbed::{NodeSpec, Testbed};
+use skein_testbed::{NodeSpec, NodeView, Testbed};
 
 use crate::error::ChaosError;
 use crate::fault::Fault;
@@ -80,7 +80,13 @@ impl AppliedFaults {
                 result =
                     result.and(send(&client, Client::set_node_faults, faults, &mut applied.faults).await);
             }
-            if let Err(source) = result {
+            // A node that ends or starts gets its faults again when it is ready.
+            let is_in_service =
+                |now: &NodeView| now.spec == node.spec && now.incarnation == incarnation && now.ready;
+            if let Err(source) = result
+                && (matches!(source, CallError::Refused { status: 400..500, .. })
+                    || testbed.nodes().iter().any(is_in_service))
+            {
                 failed = failed.or(Some(ChaosError::Apply { node: name.clone(), source }));
             }
         }

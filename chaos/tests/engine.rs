@@ -208,6 +208,30 @@ async fn restarted_node_receives_the_active_link_rules() {
 }
 
 /// Returns the faults that a node received, or `None` if it received none.
+#[tokio::test]
+async fn node_that_is_ending_fails_no_change_of_faults_and_gets_them_after_its_start() {
+    let dir = tempfile::tempdir().unwrap();
+    let other_dir = tempfile::tempdir().unwrap();
+    let node = fake::program(other_dir.path(), "fake_node");
+    let slow_to_end = fake::script(dir.path(), &format!("trap '' TERM; exec '{}' \"$@\"", node.display()));
+    let testbed = fake::launch(dir.path(), &slow_to_end, "iad,lhr,nrt").await.unwrap();
+    let faults = Faults::new(testbed.clone(), std::sync::Arc::new(|_| {}));
+    let partition = inject(&faults, "partition iad lhr", None).await.unwrap();
+    let meanwhile = async {
+        eventually("the node ends", async || !testbed.nodes()[0].ready).await;
+        set_refusing(&testbed, 0, true);
+        faults.heal(&partition.id).await.unwrap();
+        inject(&faults, "partition iad nrt", None).await.unwrap();
+        set_refusing(&testbed, 0, false);
+        testbed.kill("iad-1").await.unwrap();
+    };
+    tokio::join!(testbed.restart("iad-1"), meanwhile).0.unwrap();
+    eventually("it has the new rule", async || {
+        peers_with_rules(&testbed, 0).await == Some(vec!["nrt-1".into()])
+    })
+    .await;
+}
+
 async fn node_faults(testbed: &Testbed, node: usize) -> Option<serde_json::Value> {
     testbed.client(testbed.nodes()[node].api().unwrap(), TIMEOUT).get("/skein/v1/faults").await.unwrap()
 }
