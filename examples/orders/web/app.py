@@ -5,6 +5,7 @@ import json
 import os
 import queue
 import threading
+from concurrent import futures
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any
 
@@ -49,16 +50,20 @@ class Pool:
 
 primary = Pool([os.environ["PRIMARY_REGION"], *os.environ.get("FAILOVER_REGION", "").split()])
 nearest = Pool([os.environ["FLY_REGION"]])
+attempts = futures.ThreadPoolExecutor(32)
 
 
 def store(item: str) -> None:
-    sql = f"insert into orders (item) values ({literal(item)})"
+    primary.run(f"insert into orders (item) values ({literal(item)})")
+
+
+def store_with_retry(item: str) -> None:
+    # Connecting may take longer than a write.
+    primary.run("select 1")
     try:
-        primary.run(sql)
-    except (Error, OSError):
-        if BUG != "blind-retry":
-            raise
-        primary.run(sql)
+        attempts.submit(store, item).result(timeout=0.3)
+    except (Error, OSError, futures.TimeoutError):
+        store(item)
 
 
 class Handler(BaseHTTPRequestHandler):
@@ -75,6 +80,8 @@ class Handler(BaseHTTPRequestHandler):
         try:
             if BUG == "early-ack":
                 threading.Thread(target=store, args=(item,)).start()
+            elif BUG == "blind-retry":
+                store_with_retry(item)
             else:
                 store(item)
         except (Error, OSError) as error:
