@@ -206,6 +206,12 @@ impl Explorer {
         while let Some(candidate) = shrinker.next_candidate() {
             let record = self.run("shrinking", &candidate).await?;
             if let Some(again) = failed(&record, Some(&finding.expected)) {
+                // A shorter fault explains no more, so it must not make the failure rare.
+                if candidate.0.len() == schedule.0.len()
+                    && failed(&self.run("once more", &candidate).await?, Some(&finding.expected)).is_none()
+                {
+                    continue;
+                }
                 shrinker.on_failure(candidate.clone(), again);
                 self.keep(&candidate, again)?;
                 self.known.record = Some(record);
