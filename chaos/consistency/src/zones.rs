@@ -4,7 +4,7 @@
 //! one if any of its operations ends before any of the other's begins. There is an order unless two groups each have to
 //! come first, or a read ends before its write begins.
 
-use crate::history::Operation;
+use crate::history::{Operation, Outcome};
 
 /// The start or the end of an operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -67,10 +67,11 @@ pub(crate) fn conflict(history: &[Operation], mut zones: Vec<Zone>) -> Option<Ve
     proofs.into_iter().min_by_key(Vec::len)
 }
 
-/// One operation of `inner` is enough if it lies between two of `outer`.
+/// One operation of `inner` is enough if it has certainly taken effect between two of `outer`.
 fn proof(history: &[Operation], outer: Zone, inner: Zone) -> Vec<usize> {
     let lies_between = |operation: &usize| {
-        outer.first_end.is_before(Moment::start(history, *operation))
+        history[*operation].outcome == Outcome::Done
+            && outer.first_end.is_before(Moment::start(history, *operation))
             && Moment::end(history, *operation).is_before(outer.last_start)
     };
     let both: Vec<usize> =
