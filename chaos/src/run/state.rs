@@ -40,7 +40,8 @@ pub(super) struct RunState {
     /// The number of Machines that ran on each node at the first observation.
     machines_at_start: BTreeMap<NodeName, usize>,
     active: BTreeMap<usize, InjectedFault>,
-    /// The faults that are over at once, such as a crash. They can still be confirmed.
+    /// The faults that are over and not confirmed. The nodes keep their counts for the private network, and a fault that
+    /// is over at once, such as a crash, shows only afterwards.
     over: BTreeMap<usize, InjectedFault>,
     /// When the last fault was healed, while no fault is active and the nodes may still disagree.
     healed: Option<Duration>,
@@ -132,6 +133,7 @@ impl RunState {
                 continue;
             };
             let seen = confirm::confirm(&active.fault, &self.nodes, [&active.before, &before], &observation)
+                .filter(|_| record.healed_ms.is_none() || active.fault.is_momentary())
                 .or_else(|| {
                     confirm::confirm_in_private_network(&active.fault, active.id.as_ref()?, &observation)
                 });
@@ -141,6 +143,7 @@ impl RunState {
                 confirmed.push(format!("confirmed: {text}"));
             }
         }
+        self.over.retain(|index, _| self.faults[*index].seen.is_none());
         for text in confirmed {
             self.note(observation.at, TimelineEntryKind::Seen, text);
         }
@@ -335,13 +338,9 @@ impl RunState {
         if let Some(record) = self.faults.get_mut(index) {
             record.healed_ms = Some(millis(at));
         }
-        let text = if active.fault.is_momentary() {
-            let text = format!("done: {}", active.fault);
-            self.over.insert(index, active);
-            text
-        } else {
-            format!("healed: {}", active.fault)
-        };
+        let text =
+            format!("{}: {}", if active.fault.is_momentary() { "done" } else { "healed" }, active.fault);
+        self.over.insert(index, active);
         self.on_disturbance(at, &text);
         self.await_agreement(at);
         Some(self.note(at, TimelineEntryKind::Healed, text))

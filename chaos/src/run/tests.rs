@@ -637,3 +637,18 @@ fn latency_and_recovery_do_not_hold_for_lack_of_evidence() {
     assert!(broken[2].ends_with("none of 1 succeeded"), "{broken:?}");
     assert_eq!(record.verdicts.not_checked, ["writes: not checked; no load sends any"]);
 }
+
+#[test]
+fn fault_between_apps_is_confirmed_by_counts_that_are_read_after_its_end() {
+    let Observed { mut state, .. } = Observed::new("");
+    let fault = "refuse hello outside".parse().unwrap();
+    let (index, _) = state.on_inject(at(100), &fault, Some(at(100)));
+    let accepted = serde_json::json!({ "id": "f1", "text": "", "fault": fault, "active": true });
+    state.on_accepted(index, at(110), &serde_json::from_value(accepted).unwrap());
+    state.on_healed(index, at(200), Ok(()));
+    let mut observation = healthy_cluster(300);
+    let report = observation.nodes.values_mut().flatten().next().unwrap();
+    report.metrics.app_faults.entry("f1".into()).or_default().counts.insert("refused".into(), 2);
+    state.on_observation(observation);
+    assert_eq!(state.faults[index].seen.as_ref().unwrap().text, "iad-1: 2 connections refused");
+}
