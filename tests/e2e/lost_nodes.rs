@@ -1,6 +1,7 @@
 //! Tests of nodes that are down for a while or lost for good: how they are removed, how a cluster recovers
 //! from the loss of its cluster store, and what becomes of the Machines on them.
 
+use std::fs;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use crate::support::cluster::json_string;
@@ -89,8 +90,12 @@ fn lost_node_can_be_removed_and_cannot_return() {
     assert!(!cluster.skein(&["node", "list"]).expect_success().contains("nrt-1"));
     cluster.skein(&["apps", "create", "later"]).expect_success();
 
+    assert!(cluster.skein(&["node", "restart", "nrt-1"]).refused().contains("there is no node"));
+
     // The removed node starts again with all its files.
-    let refused = cluster.skein(&["node", "restart", "nrt-1"]).refused();
+    let config = cluster.data_dir("nrt-1").join("node.toml");
+    fs::write(&config, fs::read_to_string(&config).unwrap().replace("exit_with_stdin = true", "")).unwrap();
+    let refused = cluster.environment.run(&["node", "run", "--config", config.to_str().unwrap()]).refused();
     assert!(refused.contains("nrt-1 was removed from the cluster"), "{refused}");
     assert!(pids_with_env("FLY_MACHINE_ID", &lost_machines[0]).is_empty(), "its Machine does not run again");
 }
