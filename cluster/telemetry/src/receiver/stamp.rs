@@ -2,12 +2,12 @@
 
 use skein_model::event::AppLabel;
 use skein_model::{MachineId, NodeName, RegionCode, attr};
-use skein_otlp::Message;
 use skein_otlp::proto::common::v1::any_value::Value;
 use skein_otlp::proto::common::v1::{InstrumentationScope, KeyValue};
 use skein_otlp::proto::metrics::v1::Metric;
 use skein_otlp::proto::metrics::v1::metric::Data;
 use skein_otlp::proto::resource::v1::Resource;
+use skein_otlp::{Message, Signal};
 
 use crate::records::pair;
 
@@ -22,7 +22,9 @@ pub struct Sender {
 
 /// `is_foreign` tells whether a name belongs to an app of another organization.
 pub(super) fn apply(message: &mut Message, sender: &Sender, is_foreign: &dyn Fn(&str) -> bool) {
-    let stamp = |resource: &mut Option<Resource>| stamp(resource.get_or_insert_default(), sender, is_foreign);
+    let signal = message.signal();
+    let stamp =
+        |resource: &mut Option<Resource>| stamp(resource.get_or_insert_default(), signal, sender, is_foreign);
     match message {
         Message::Traces(request) => {
             for group in &mut request.resource_spans {
@@ -59,16 +61,23 @@ pub(super) fn apply(message: &mut Message, sender: &Sender, is_foreign: &dyn Fn(
 }
 
 /// An app may name its service, but not like Skein or another organization's app.
-fn stamp(resource: &mut Resource, sender: &Sender, is_foreign: &dyn Fn(&str) -> bool) {
-    let chosen = resource.attributes.iter().find(|pair| pair.key == attr::SERVICE_NAME);
-    let service = match chosen.and_then(|pair| pair.value.as_ref()?.value.as_ref()) {
-        Some(Value::StringValue(name)) if is_allowed(&name.trim().to_lowercase(), is_foreign) => name.clone(),
+fn stamp(resource: &mut Resource, signal: Signal, sender: &Sender, is_foreign: &dyn Fn(&str) -> bool) {
+    let service = match text(resource, attr::SERVICE_NAME) {
+        Some(name) if is_allowed(&name.trim().to_lowercase(), is_foreign) => name.to_owned(),
         Some(_) | None => sender.app.name.to_string(),
+    };
+    let machine = sender.machine.to_string();
+    // Each worker of an app counts for itself, and backends tell series apart by the instance alone.
+    let instance = match text(resource, attr::SERVICE_INSTANCE_ID) {
+        Some(own) if signal == Signal::Metrics && !own.is_empty() && own != machine => {
+            format!("{machine}/{own}")
+        }
+        Some(_) | None => machine,
     };
     clean(&mut resource.attributes);
     resource.attributes.extend([
         pair(attr::SERVICE_NAME, service),
-        pair(attr::SERVICE_INSTANCE_ID, sender.machine.to_string()),
+        pair(attr::SERVICE_INSTANCE_ID, instance),
         pair(attr::CLOUD_REGION, sender.region.to_string()),
         pair(attr::APP, sender.app.name.to_string()),
         pair(attr::ORG, sender.app.org.to_string()),
@@ -76,6 +85,12 @@ fn stamp(resource: &mut Resource, sender: &Sender, is_foreign: &dyn Fn(&str) -> 
         pair(attr::REGION, sender.region.to_string()),
         pair(attr::NODE, sender.node.to_string()),
     ]);
+}
+
+fn text<'a>(resource: &'a Resource, key: &str) -> Option<&'a str> {
+    let pair = resource.attributes.iter().find(|pair| pair.key == key)?;
+    let Value::StringValue(text) = pair.value.as_ref()?.value.as_ref()? else { return None };
+    Some(text)
 }
 
 fn is_allowed(service: &str, is_foreign: &dyn Fn(&str) -> bool) -> bool {
@@ -172,6 +187,24 @@ pub(super) mod tests {
             let [resource, _] = stamped(&[(attr::SERVICE_NAME, chosen), (attr::SERVICE_NAME, "bank")]);
             let names: Vec<_> = resource.into_iter().filter(|pair| pair.key == attr::SERVICE_NAME).collect();
             assert_eq!(names, [pair(attr::SERVICE_NAME, expected)]);
+        }
+    }
+
+    #[test]
+    fn workers_are_instances_of_their_own_only_in_metrics() {
+        let machine = sender().machine.to_string();
+        for (signal, own, suffix) in [
+            (Signal::Metrics, Some("worker"), "/worker"),
+            (Signal::Metrics, Some(machine.as_str()), ""),
+            (Signal::Metrics, Some(""), ""),
+            (Signal::Metrics, None, ""),
+            (Signal::Traces, Some("worker"), ""),
+            (Signal::Logs, Some("worker"), ""),
+        ] {
+            let attributes = Vec::from_iter(own.map(|own| pair(attr::SERVICE_INSTANCE_ID, own.to_owned())));
+            let mut resource = Resource { attributes, ..Resource::default() };
+            stamp(&mut resource, signal, &sender(), &|_| false);
+            assert_eq!(text(&resource, attr::SERVICE_INSTANCE_ID).unwrap(), format!("{machine}{suffix}"));
         }
     }
 }
