@@ -4,6 +4,7 @@
 
 mod call;
 mod fields;
+mod json;
 mod message;
 
 pub use call::{Call, Limits, Refusal};

@@ -58,6 +58,7 @@ impl Message {
     }
 
     pub fn from_json(signal: Signal, bytes: &[u8]) -> serde_json::Result<Self> {
+        let bytes = &crate::json::repair(bytes);
         match signal {
             Signal::Traces => serde_json::from_slice(bytes).map(Self::Traces),
             Signal::Logs => serde_json::from_slice(bytes).map(Self::Logs),
