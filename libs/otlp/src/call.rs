@@ -1,6 +1,7 @@
 //! One export: reads its message, and answers in its protocol (<https://opentelemetry.io/docs/specs/otlp/>).
 
 use std::io::Read as _;
+use std::time::Duration;
 
 use axum::body::Body;
 use axum::response::{IntoResponse as _, Response};
@@ -13,6 +14,7 @@ use opentelemetry_proto::tonic::collector::trace::v1::{
 };
 use prost::Message as _;
 use tonic::{Code, Status};
+use tonic_types::{ErrorDetails, StatusExt as _};
 
 use crate::fields::{self, Unfit};
 use crate::message::{Message, Signal};
@@ -21,6 +23,8 @@ const PROTOBUF: &str = "application/x-protobuf";
 const INVALID_FIELD: &str = "a field of Protobuf is invalid, cut off or nested too deeply";
 /// The flag for compression and the length, before a message of gRPC.
 const GRPC_PREFIX: usize = 5;
+/// How long a sender above its rate is asked to wait.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Clone, Copy)]
 pub struct Limits {
@@ -194,21 +198,40 @@ impl Call {
         }
     }
 
+    /// A failure is described by a `google.rpc.Status`, in the encoding of the request.
+    fn refuse(&self, refusal: &Refusal) -> Response {
+        let (http_status, code) = refusal.codes();
+        let details = match refusal {
+            Refusal::TooFast => ErrorDetails::with_retry_info(Some(RETRY_DELAY)),
+            Refusal::Malformed(problem) => ErrorDetails::with_bad_request_violation("", problem),
+            Refusal::UnknownSender | Refusal::Unsupported | Refusal::Encoding | Refusal::TooLarge { .. } => {
+                ErrorDetails::new()
+            }
+        };
+        let status = Status::with_error_details(code, refusal.to_string(), details);
+        let mut response = match self.protocol {
+            Some(Protocol::Grpc) => return status.into_http(),
+            Some(Protocol::Protobuf) => {
+                ([(header::CONTENT_TYPE, PROTOBUF)], status.details().to_vec()).into_response()
+            }
+            Some(Protocol::Json) | None => {
+                axum::Json(serde_json::json!({ "code": code as i32, "message": status.message() }))
+                    .into_response()
+            }
+        };
+        *response.status_mut() = http_status;
+        if *refusal == Refusal::TooFast {
+            response.headers_mut().insert(header::RETRY_AFTER, RETRY_DELAY.as_secs().into());
+        }
+        response
+    }
+
     /// The response. A success has the number of spans that were left out because of their ids.
     pub fn respond(&self, result: Result<usize, Refusal>) -> Response {
         let is_grpc = self.protocol == Some(Protocol::Grpc);
         let rejected = match result {
             Ok(rejected) => rejected,
-            Err(refusal) if is_grpc => {
-                return Status::new(refusal.codes().1, refusal.to_string()).into_http();
-            }
-            Err(refusal) => {
-                let mut response = (refusal.codes().0, refusal.to_string()).into_response();
-                if refusal == Refusal::TooFast {
-                    response.headers_mut().insert(header::RETRY_AFTER, HeaderValue::from(1));
-                }
-                return response;
-            }
+            Err(refusal) => return self.refuse(&refusal),
         };
         // Without a partial success, the responses of all signals are empty.
         let partial_success = (rejected > 0).then(|| ExportTracePartialSuccess {
@@ -293,5 +316,29 @@ mod tests {
     #[tokio::test]
     async fn refused_message_costs_what_was_decompressed() {
         assert!(read(PROTOBUF, "gzip", gzip(&[0; 100_000])).await.1 >= LIMITS.bytes);
+    }
+
+    #[tokio::test]
+    async fn refusal_is_a_status_in_the_encoding_of_the_request() {
+        let refuse = |media| {
+            let (head, ()) =
+                http::Request::post("/").header("content-type", media).body(()).unwrap().into_parts();
+            Call::new(&head).respond(Err(Refusal::TooFast))
+        };
+        let body = async |media| {
+            let response = refuse(media);
+            assert_eq!(response.status(), 429);
+            assert_eq!(
+                [&response.headers()["content-type"], &response.headers()["retry-after"]],
+                [media, "1"]
+            );
+            response.into_body().collect().await.unwrap().to_bytes()
+        };
+        let message = Refusal::TooFast.to_string();
+        assert_eq!(tonic_types::Status::decode(body(PROTOBUF).await).unwrap().message, message);
+        let json: serde_json::Value = serde_json::from_slice(&body("application/json").await).unwrap();
+        assert_eq!(json["message"], message);
+        let status = Status::from_header_map(refuse("application/grpc").headers()).unwrap();
+        assert_eq!(status.get_details_retry_info().unwrap().retry_delay, Some(RETRY_DELAY));
     }
 }
