@@ -34,7 +34,8 @@ pub fn render(trace: &TraceJson) -> Vec<String> {
         lines.push(format!(
             "{at:>10}  {duration:>10}  {location:<location_width$}  {label:<label_width$}  {bar}"
         ));
-        for event in &span.events {
+        // The causes follow below the tree.
+        for event in span.events.iter().filter(|event| !event.attributes.contains_key(attr::CAUSE)) {
             let at = millis(event.unix_ns.saturating_sub(begin));
             let prefix = row.below.clone();
             lines.push(format!(

@@ -18,6 +18,9 @@ pub const PREFIX: &str = "skein.";
 /// The target of spans that are exported. Only sampled requests create such spans.
 pub const SPAN_TARGET: &str = "skein::trace";
 
+/// The name of the event of a span for each of its causes.
+pub const CAUSE_EVENT: &str = "cause";
+
 macro_rules! keys {
     ($($(#[$doc:meta])* $name:ident = $key:literal;)*) => { $($(#[$doc])* pub const $name: &str = $key;)* };
 }
@@ -32,8 +35,13 @@ keys! {
     EVENT = "skein.event";
     /// The nodes that an event is about.
     EVENT_NODES = "skein.event.nodes";
-    /// On a link: what the linked event has to do with the span, as a sentence.
+    /// On a link: what the linked event has to do with the span, as a sentence. Viewers drop the attributes of links, so
+    /// the span has the sentence too, and an event with it.
     CAUSE = "skein.cause";
+    /// On that event: the trace of the cause.
+    CAUSE_TRACE = "skein.cause.trace_id";
+    /// Where a client span goes: a node, or an app. The conventions have renamed it, but viewers show this name.
+    PEER_SERVICE = "peer.service";
     /// Set on a request that was not sampled, and whose spans were made from its record.
     UNSAMPLED = "skein.request.unsampled";
     /// The type of a DNS query, such as AAAA.

@@ -69,6 +69,13 @@ pub struct Link {
     pub text: String,
 }
 
+impl Link {
+    /// The texts of all links in one; `None` without any.
+    pub fn summary(links: &[Self]) -> Option<String> {
+        links.iter().map(|link| link.text.clone()).reduce(|all, text| format!("{all}; {text}"))
+    }
+}
+
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Event {
     pub id: SpanRef,

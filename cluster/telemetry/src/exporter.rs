@@ -150,8 +150,7 @@ impl Exporter {
 
     pub fn spans(&self, spans: Vec<Span>) {
         let Environment { traces, span_limits, .. } = &self.0.environment;
-        let spans =
-            spans.into_iter().map(|span| span.into_proto(traces, span_limits.max_links_per_span as usize));
+        let spans = spans.into_iter().map(|span| span.into_proto(traces, span_limits));
         self.0.forwarder.push(&records::traces(self.own_resource(), spans.collect()), Origin::Node);
     }
 

@@ -1,6 +1,7 @@
 //! Builds the messages of OTLP for spans that have ended, and for log records.
 
 use opentelemetry::Value;
+use opentelemetry_sdk::trace::SpanLimits;
 use skein_model::attr;
 use skein_model::event::{AppLabel, Event, Link, SpanId, SpanRef};
 use skein_otlp::Message;
@@ -59,7 +60,20 @@ impl Span {
         }
     }
 
-    pub(crate) fn into_proto(self, settings: &SignalSettings, max_links: usize) -> trace::Span {
+    pub(crate) fn into_proto(mut self, settings: &SignalSettings, limits: &SpanLimits) -> trace::Span {
+        self.attributes.extend(Link::summary(&self.links).map(|summary| (attr::CAUSE, summary.into())));
+        let event = |link: &Link| {
+            let attributes = vec![
+                (attr::CAUSE, link.text.clone().into()),
+                (attr::CAUSE_TRACE, link.to.trace_id.to_string().into()),
+            ];
+            trace::span::Event {
+                time_unix_nano: self.end_us.saturating_mul(1_000),
+                name: attr::CAUSE_EVENT.to_owned(),
+                attributes: limited(attributes, settings),
+                ..trace::span::Event::default()
+            }
+        };
         let link = |link: &Link| trace::span::Link {
             trace_id: link.to.trace_id.0.to_be_bytes().into(),
             span_id: link.to.span_id.0.to_be_bytes().into(),
@@ -77,7 +91,8 @@ impl Span {
             start_time_unix_nano: self.start_us.saturating_mul(1_000),
             end_time_unix_nano: self.end_us.saturating_mul(1_000),
             attributes: limited(self.attributes, settings),
-            links: self.links.iter().take(max_links).map(link).collect(),
+            links: self.links.iter().take(limits.max_links_per_span as usize).map(link).collect(),
+            events: self.links.iter().take(limits.max_events_per_span as usize).map(event).collect(),
             status: self.error.map(|message| Status { message, code: StatusCode::Error.into() }),
             ..trace::Span::default()
         }

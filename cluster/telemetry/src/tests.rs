@@ -261,6 +261,9 @@ fn event_is_a_span_with_its_links_and_a_log_record_of_that_span() {
     assert_eq!((&span["name"], &span["status"]["message"]), (&"backup".into(), &"no room".into()));
     assert_eq!(span["links"][0]["spanId"], cause.id.span_id.to_string());
     assert_eq!(attributes(&span["links"][0]), [[attr::CAUSE, "kill lhr-1"]]);
+    for without_links in [span, &span["events"][0]] {
+        assert!(attributes(without_links).contains(&[attr::CAUSE, "kill lhr-1"]), "{span}");
+    }
     let record = &sent("/v1/logs")["resourceLogs"][0]["scopeLogs"][0]["logRecords"][0];
     assert_eq!(record["body"]["stringValue"], "a backup has failed: no room");
     assert_eq!((&record["traceId"], &record["spanId"]), (&span["traceId"], &span["spanId"]));

@@ -25,7 +25,11 @@ pub(crate) async fn relay_stream(
     }
     let span = preamble.traceparent.as_deref().and_then(Trace::resume);
     let hop = span.as_ref().map(Trace::backhaul);
-    if let Some(span) = &span {
+    if let (Some(span), Some(hop)) = (&span, &hop) {
+        let facts = &state.reader.load().cluster_store;
+        hop.set_peer(facts, to);
+        hop.set_app(facts, preamble.app);
+        span.set_app(facts, preamble.app);
         span.set(skein_model::attr::NODE, || state.config.node_name.to_string());
         span.set(skein_model::attr::REGION, || state.config.region.to_string());
         span.set(skein_model::attr::REQUEST_ID, || preamble.request_id.clone());

@@ -79,6 +79,7 @@ async fn http(
 ) -> Result<Option<UpgradedConnection>, SendBodyError> {
     let trace = preamble.traceparent.as_deref().and_then(Trace::resume);
     if let Some(trace) = &trace {
+        trace.set_app(&state.reader.load().cluster_store, preamble.app);
         trace.set(attr::REQUEST_ID, || preamble.request_id.clone());
         trace.set(attr::NODE, || state.config.node_name.to_string());
         trace.set(attr::REGION, || state.config.region.to_string());
@@ -102,7 +103,7 @@ async fn http(
     let Some(Frame::RequestHead(head)) = first else {
         return reset(sender, ErrorCode::PU02, false).await.map(|()| None);
     };
-    let span = trace.as_ref().map(|trace| machine_span(trace, &head.method, &admitted));
+    let span = trace.as_ref().map(|trace| machine_span(state, trace, &head.method, preamble.app, &admitted));
     // An edge forwards an upgrade only if the request has no body.
     let wants_upgrade = head.headers.contains_key(UPGRADE);
     let mut receiver = Some(receiver);

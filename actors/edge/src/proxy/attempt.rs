@@ -10,6 +10,7 @@ use http::uri::Authority;
 use http::{HeaderMap, Method, Request, StatusCode, Uri, response};
 use hyper::upgrade::OnUpgrade;
 use skein_cluster::admission::AdmissionRequest;
+use skein_model::AppId;
 use skein_model::attr;
 use skein_model::code::ErrorCode;
 use skein_model::wire::{Refused, Target};
@@ -179,10 +180,7 @@ impl ProxiedRequest<'_> {
                 }
             }
         };
-        let span = machine_span(trace, &self.method, &admitted);
-        if span.is_sampled() {
-            span.set_app(&state.reader.load().cluster_store, target.app);
-        }
+        let span = machine_span(state, trace, &self.method, target.app, &admitted);
         note_attempt(&span, routing);
         let body = self.reader().map_or_else(RequestBody::empty, RequestBody::buffered);
         self.on_admitted(routing);
@@ -266,8 +264,22 @@ fn note_attempt(span: &Trace, routing: &Routing<ProxyState>) {
     }
 }
 
-pub(crate) fn machine_span(trace: &Trace, method: &Method, admitted: &AdmittedRequest) -> Trace {
+pub(crate) fn machine_span(
+    state: &ProxyState,
+    trace: &Trace,
+    method: &Method,
+    app: AppId,
+    admitted: &AdmittedRequest,
+) -> Trace {
     let span = trace.machine(method);
+    if !span.is_sampled() {
+        return span;
+    }
+    let facts = &state.reader.load().cluster_store;
+    span.set_app(facts, app);
+    if let Some(app) = facts.app(app) {
+        span.set(attr::PEER_SERVICE, || app.name.to_string());
+    }
     span.set(attr::MACHINE, || admitted.machine().to_string());
     span.set(attr::PEER_ADDRESS, || admitted.address().ip().to_string());
     span.set(attr::PEER_PORT, || i64::from(admitted.address().port()));

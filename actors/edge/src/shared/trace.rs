@@ -11,7 +11,7 @@ use skein_model::attr::{self, SPAN_TARGET};
 use skein_model::event::{self, Link, SpanRef, TraceKind};
 use skein_model::facts::Facts;
 use skein_model::sampling::Sampler;
-use skein_model::{AppId, Random};
+use skein_model::{AppId, NodeNumber, Random};
 use skein_routing::headers::TRACEPARENT;
 use tracing::Span;
 use tracing_opentelemetry::OpenTelemetrySpanExt;
@@ -154,6 +154,11 @@ impl Trace {
         }
     }
 
+    /// Names the node to which a client span goes.
+    pub(crate) fn set_peer(&self, facts: &Facts, node: NodeNumber) {
+        self.set(attr::PEER_SERVICE, || facts.node_label(node).to_string());
+    }
+
     /// Marks the span as failed.
     pub(crate) fn fail(&self, why: &str) {
         if let Self::Sampled(span) = self {
@@ -201,6 +206,8 @@ impl OpenSpan {
     pub fn end(self, causes: Vec<Link>, end_us: u64) {
         let context = self.0.context();
         let span = context.span();
+        let end = UNIX_EPOCH + Duration::from_micros(end_us);
+        span.set_attributes(Link::summary(&causes).map(|summary| KeyValue::new(attr::CAUSE, summary)));
         for Link { to, text } in causes {
             let linked = SpanContext::new(
                 to.trace_id.0.into(),
@@ -209,9 +216,12 @@ impl OpenSpan {
                 true,
                 TraceState::default(),
             );
-            span.add_link(linked, vec![KeyValue::new(attr::CAUSE, text)]);
+            let cause = KeyValue::new(attr::CAUSE, text);
+            let trace = KeyValue::new(attr::CAUSE_TRACE, to.trace_id.to_string());
+            span.add_event_with_timestamp(attr::CAUSE_EVENT, end, vec![cause.clone(), trace]);
+            span.add_link(linked, vec![cause]);
         }
-        span.end_with_timestamp(UNIX_EPOCH + Duration::from_micros(end_us));
+        span.end_with_timestamp(end);
     }
 }
 

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use skein_edge::{EndedRequest, Recording};
 use skein_events::{Event, EventKind};
+use skein_model::MachineId;
 use skein_model::facts::Facts;
 use skein_routing::explain::{Obstacles, RequestRecord};
 use skein_telemetry::Signal;
@@ -39,14 +40,33 @@ pub(super) async fn run(finder: &CauseFinder, requests: &mut mpsc::Receiver<Ende
                         .app
                         .as_ref()
                         .and_then(|app| facts.app_label(facts.app_by_name(app.as_str())?.id));
-                    let trace =
-                        LateTrace { kind, record: &record, id, parent, end_us, app, node: &events.0.node };
+                    let trace = LateTrace {
+                        kind,
+                        record: &record,
+                        id,
+                        parent,
+                        end_us,
+                        app,
+                        node: &events.0.node,
+                        destination_of: &|machine| destination(finder, machine),
+                    };
                     exporter.spans(trace.spans(causes));
                 }
             }
             // With one thread, the node's requests run between these.
             tokio::task::yield_now().await;
         }
+    }
+}
+
+fn destination(finder: &CauseFinder, machine: MachineId) -> Option<String> {
+    let cluster_view = finder.reader.load();
+    let facts = &cluster_view.cluster_store;
+    let machine = cluster_view.machine(machine)?;
+    if machine.node == finder.number {
+        Some(facts.app(machine.record.app)?.name.to_string())
+    } else {
+        Some(facts.node(machine.node)?.name.to_string())
     }
 }
 

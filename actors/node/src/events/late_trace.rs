@@ -16,6 +16,8 @@ pub(super) struct LateTrace<'a> {
     pub(super) end_us: u64,
     pub(super) app: Option<AppLabel>,
     pub(super) node: &'a NodeName,
+    /// The node of a Machine, or its app if it is on this node.
+    pub(super) destination_of: &'a dyn Fn(MachineId) -> Option<String>,
 }
 
 impl LateTrace<'_> {
@@ -112,6 +114,9 @@ impl LateTrace<'_> {
     fn attempt(&self, machine: MachineId, from_us: u32, until_us: u64) -> Span {
         let mut span = Span { kind: SpanKind::Client, ..self.child("attempt", from_us, until_us) };
         span.set(attr::MACHINE, machine.to_string());
+        if let Some(destination) = (self.destination_of)(machine) {
+            span.set(attr::PEER_SERVICE, destination);
+        }
         span
     }
 

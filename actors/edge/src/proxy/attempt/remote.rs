@@ -52,6 +52,7 @@ impl ProxiedRequest<'_> {
         }
         let span = backhaul_span(trace, target);
         span.set_app(&cluster_view.cluster_store, target.app);
+        span.set_peer(&cluster_view.cluster_store, target.via.unwrap_or(target.machine.node));
         note_attempt(&span, routing);
         let traceparent = span.traceparent();
         // If the request is traced, the other node derives the Machine's trace context from the preamble.
