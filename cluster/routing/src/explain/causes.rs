@@ -127,7 +127,7 @@ impl Obstacles {
         let faults = faults
             .map(|fault| Link { to: fault.link.to, text: format!("the request met {}", fault.link.text) });
         let mut seen = BTreeSet::new();
-        let causes = found.iter().map(|(lead, event)| sentence(lead, event)).chain(faults);
+        let causes = found.iter().map(|(lead, event)| evidence.sentence(lead, event)).chain(faults);
         causes.filter(|cause| seen.insert(cause.to)).take(MAX_CAUSES).collect()
     }
 }
@@ -146,13 +146,22 @@ fn is_as_good(machine: &MachineVerdict, chosen: &MachineVerdict) -> bool {
     machine.is_preferred || machine.region == chosen.region || is_nearer
 }
 
-fn sentence(lead: &str, event: &Event) -> Link {
-    let causes: Vec<&str> = event.links.iter().map(|link| link.text.as_str()).collect();
-    let after = if causes.is_empty() { String::new() } else { format!(", after {}", causes.join(" and ")) };
-    Link { to: event.id, text: format!("{lead}: {}{after}", event.text) }
-}
-
 impl Evidence<'_> {
+    fn sentence(&self, lead: &str, event: &Event) -> Link {
+        let causes: Vec<&str> = event.links.iter().map(|link| link.text.as_str()).collect();
+        let after =
+            if causes.is_empty() { String::new() } else { format!(", after {}", causes.join(" and ")) };
+        let what = match (event.kind, event.nodes.first(), (self.name_of)(self.edge)) {
+            // The event's own text tells how the absence has ended.
+            (EventKind::NodeAbsence, Some(node), Some(edge)) => {
+                let seconds = event.end_us.saturating_sub(event.start_us) as f64 / 1e6;
+                format!("{node} did not answer {edge} for {seconds:.1} s")
+            }
+            _ => event.text.clone(),
+        };
+        Link { to: event.id, text: format!("{lead}: {what}{after}") }
+    }
+
     /// The events that had begun when the request ended.
     fn begun(&self) -> impl Iterator<Item = &Event> {
         self.events.iter().copied().filter(|event| event.start_us <= self.end_us + NOTICE_US)

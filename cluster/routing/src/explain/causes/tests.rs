@@ -159,3 +159,13 @@ fn cold_start_names_the_start_and_not_the_stop_before_it() {
         ["the request waited for a start: ready"]
     );
 }
+
+#[test]
+fn absence_that_has_ended_is_told_as_an_absence() {
+    let steps = vec![decided(&[verdict(2, Verdict::Worse(NotChosenReason::Suspect))])];
+    let absence = event(EventKind::NodeAbsence, "iad-1 is back", 99, 104).about(name(2));
+    assert_eq!(
+        causes(steps, &[absence], &[]),
+        ["the edge could not reach a node: iad-1 did not answer nrt-1 for 5.0 s"]
+    );
+}
