@@ -129,9 +129,11 @@ impl History {
         let listed = self.events.iter().rev().filter(|event| event.kind.is_listed()).take(MAX_NEWS);
         let mut news =
             vec![FaultUpdate { faults: Vec::new(), events: listed.cloned().collect() }; nodes.len()];
-        for traced in self.faults.values() {
+        for (number, traced) in &self.faults {
             for (news, nodes) in news.iter_mut().zip(affected_nodes(&traced.fault, nodes)) {
                 news.faults.push(KnownFault {
+                    number: *number,
+                    is_momentary: traced.fault.is_momentary(),
                     link: Link { to: traced.id, text: format!("the fault `{}`", traced.fault) },
                     nodes,
                     machines: traced.machines.clone(),

@@ -96,3 +96,32 @@ fn reset_breaks_idle_connections_and_refuse_only_new_ones() {
     assert!(inject("partition iad iad-1").stderr.contains("may have no effect"));
     laptop.sh("skein down").expect_success();
 }
+
+#[test]
+fn request_names_the_fault_before_the_dependency_that_its_machine_has_used() {
+    require!(root);
+    let rig = Rig::new();
+    let [laptop, _outside] = start(&rig);
+    let story = |edge: &str, host: &str| {
+        let request = format!(
+            "skein curl -a web --from {edge} /{host}/{host}/7000/1 -s -o /dev/null -w '%header{{fly-request-id}}'"
+        );
+        laptop.sh(&format!("id=$({request}); skein trace $id && skein explain $id")).expect_success()
+    };
+    for (fault, edge, host, dependency, unaffected) in [
+        ("latency web db@lhr 300ms", "lhr", "lhr.db.internal", "db", "iad.db.internal"),
+        ("latency web db@iad 300ms", "iad", "db.flycast", "db", "lhr.db.internal"),
+        ("latency iad lhr 300ms", "iad", "lhr.db.internal", "db", "iad.db.internal"),
+        ("hang db iad", "iad", "iad.db.internal", "db", "lhr.db.internal"),
+        ("partition web outside", "iad", "10.66.0.50", "a host outside the cluster", "legacy.internal"),
+    ] {
+        replace_fault(&laptop, fault);
+        let clear = story(edge, unaffected);
+        assert!(!clear.contains("the fault"), "{clear}");
+        let slow = story(edge, host);
+        let cause =
+            format!("cause: during the request, its Machine used {dependency} under the fault `{fault}");
+        assert_eq!(slow.matches(&cause).count(), 2, "{slow}");
+    }
+    laptop.sh("skein down").expect_success();
+}

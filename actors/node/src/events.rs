@@ -122,12 +122,9 @@ impl Events {
     }
 
     /// Replaces the known faults. The testbed has exported its events itself.
-    pub fn learn_of_faults(&self, FaultUpdate { faults, events }: FaultUpdate) {
-        let ends = faults
-            .iter()
-            .filter(|fault| fault.affects_requests)
-            .map(|fault| fault.end_us.unwrap_or(u64::MAX));
-        self.0.follow_ups.set_faults_until(ends.max().unwrap_or(0));
+    pub fn learn_of_faults(&self, news: FaultUpdate) {
+        self.0.follow_ups.set_faults_until(news.affects_requests_until_us());
+        let FaultUpdate { faults, events } = news;
         let mut kept = self.kept();
         kept.faults = faults;
         for event in events {

@@ -142,6 +142,7 @@ impl NodeHandle {
 
     pub(crate) fn cause_finder(&self) -> CauseFinder {
         CauseFinder {
+            router: self.packet_router.clone(),
             events: self.events.clone(),
             number: self.number,
             reader: self.reader.clone(),

@@ -82,6 +82,10 @@ impl Inbound for NodeInbound {
                     let events = this.node.cause_finder().own_events(&machines);
                     serde_json::to_vec(&events).map(Bytes::from).map_err(|error| error.to_string())
                 }
+                Query::DependencyFaults(machines, time) => {
+                    let faults = this.node.cause_finder().own_dependency_faults(&machines, time);
+                    serde_json::to_vec(&faults).map(Bytes::from).map_err(|error| error.to_string())
+                }
                 Query::Demand { app, port, region, waiting, in_flight } => {
                     let demand = Demand { waiting, in_flight };
                     this.node.autostop.record_demand(peer, (app, port, region), demand);

@@ -3,6 +3,7 @@
 //! A packet meets them once, where it enters the private network: at the interface of a Machine, or where a node sends
 //! for the proxy, an external Machine or a host outside. Without a fault, that costs one relaxed load.
 
+mod calls;
 mod decider;
 mod effects;
 
@@ -20,11 +21,14 @@ use skein_cluster::interface::Interface;
 use skein_cluster::metrics::Families;
 use skein_cluster::packet_batch;
 use skein_entropy::Entropy;
+use skein_events::now_us;
 use skein_model::MachineId;
 use skein_model::app_faults::{AppEffect, AppFault, Party};
+use skein_model::event::{Dependency, Period};
 use skein_model::sixpn::{self, FlowAddresses, PrivateAddress};
 use tokio::sync::Notify;
 
+use self::calls::Calls;
 pub(crate) use self::decider::Direction;
 use self::decider::{Decider, Decision, Passage, PendingReset};
 use self::effects::Effect;
@@ -44,6 +48,7 @@ const PROMPTS: u32 = 30;
 const PROMPT_INTERVAL: Duration = Duration::from_millis(25);
 
 pub(crate) struct AppFaults {
+    /// Whether there is a fault between apps, or calls are recorded because of another fault.
     is_active: AtomicBool,
     delivery: Arc<Delivery>,
     outside: Arc<dyn OutsideNetwork>,
@@ -54,6 +59,7 @@ pub(crate) struct AppFaults {
 
 struct FaultyTraffic {
     decider: Decider,
+    calls: Calls,
     entropy: Entropy,
     /// The Machine that the proxy has last chosen for a connection. `None` for one that was opened during a fault, until
     /// the proxy has chosen.
@@ -80,6 +86,7 @@ impl AppFaults {
         proxied.resize(MAX_PROXIED);
         let traffic = FaultyTraffic {
             decider: Decider::default(),
+            calls: Calls::default(),
             entropy: Entropy::default(),
             proxied,
             held: BTreeMap::new(),
@@ -103,12 +110,35 @@ impl AppFaults {
         self.traffic.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    fn update_activity(&self, traffic: &FaultyTraffic) {
+        self.is_active
+            .store(!traffic.decider.faults.is_empty() || traffic.calls.is_recording(), Ordering::Relaxed);
+    }
+
+    pub(crate) fn record_calls_until(&self, until_us: u64) {
+        let mut traffic = self.lock();
+        traffic.calls.record_until(until_us, now_us());
+        self.update_activity(&traffic);
+    }
+
+    pub(crate) fn calls_of(&self, machine: MachineId) -> BTreeMap<Dependency, Vec<Period>> {
+        self.lock().calls.of(machine, now_us())
+    }
+
+    fn record_call(&self, traffic: &mut FaultyTraffic, passage: &Passage) {
+        let now_us = now_us();
+        traffic.calls.expire(now_us);
+        traffic.calls.observe(passage, self.delivery.here, &traffic.decider.faults, now_us);
+        self.update_activity(traffic);
+    }
+
     /// Replaces the faults. Returns when the new ones have reset the connections that they break.
     pub(crate) async fn set(&self, faults: Vec<AppFault>) -> io::Result<()> {
         let mut new = {
             let mut traffic = self.lock();
-            self.is_active.store(!faults.is_empty(), Ordering::Relaxed);
-            traffic.decider.set(faults)
+            let new = traffic.decider.set(faults);
+            self.update_activity(&traffic);
+            new
         };
         self.next_due_changed.notify_one();
         new.retain(|fault| matches!(fault.effect, AppEffect::ResetOpen | AppEffect::ResetAll));
@@ -235,6 +265,7 @@ impl AppFaults {
     fn apply(&self, machine: PrivateAddress, direction: Direction, bytes: &[u8]) -> bool {
         let traffic = &mut *self.lock();
         let Some(passage) = self.passage(traffic, machine, direction, bytes) else { return false };
+        self.record_call(traffic, &passage);
         let now = clock::now();
         match traffic.decider.decide(&passage, now, &mut traffic.entropy) {
             Decision::Pass => return false,
@@ -246,6 +277,7 @@ impl AppFaults {
             }
             Decision::Refuse => self.delivery.answer(machine, reply::reset(bytes)),
             Decision::Reset => {
+                self.record_call(traffic, &Passage { segment: Some(Segment::Resets), ..passage });
                 self.delivery.answer(machine, reply::reset(bytes));
                 if let Some(bytes) = reply::reset_instead(bytes) {
                     self.hold(traffic, now, HeldPacket { machine, direction, bytes });
@@ -283,6 +315,7 @@ impl AppFaults {
             let mut traffic = self.lock();
             if let Some(passage) = self.passage(&mut traffic, to, Direction::Received, bytes) {
                 traffic.decider.measure(&passage, clock::now());
+                self.record_call(&mut traffic, &passage);
             }
         }
     }
@@ -312,9 +345,10 @@ impl AppFaults {
         let mut traffic = self.lock();
         let now = clock::now();
         let mut packets = Vec::new();
+        let has_faults = !traffic.decider.faults.is_empty();
         while let Some(first) = traffic.held.first_entry() {
             let (due, _) = *first.key();
-            if due > now && self.is_active() {
+            if due > now && has_faults {
                 return (packets, Some(due));
             }
             let packet = first.remove();

@@ -3,6 +3,7 @@
 
 mod packets;
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -13,6 +14,7 @@ use skein_clock as clock;
 use skein_cluster::interface::Interface;
 use skein_cluster::metrics::Families;
 use skein_model::app_faults::AppFault;
+use skein_model::event::{Dependency, Period};
 use skein_model::policy::{Direction, RuleRef, Transport};
 use skein_model::sixpn::{FlowAddresses, PrivateAddress};
 use skein_model::udp::ServiceDatagram;
@@ -183,6 +185,16 @@ impl PacketRouter {
     /// If the connections of a Machine can't be listed.
     pub async fn set_faults(&self, faults: Vec<AppFault>) -> io::Result<()> {
         self.0.faults.set(faults).await
+    }
+
+    /// Records when this node's Machines use their dependencies, until a time in microseconds since 1970.
+    pub fn record_calls_until(&self, until_us: u64) {
+        self.0.faults.record_calls_until(until_us);
+    }
+
+    /// What [`Self::record_calls_until`] has recorded of a Machine.
+    pub fn calls_of(&self, machine: MachineId) -> BTreeMap<Dependency, Vec<Period>> {
+        self.0.faults.calls_of(machine)
     }
 
     pub fn has_faults(&self) -> bool {

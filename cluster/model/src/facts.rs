@@ -46,7 +46,7 @@ pub use entrances::{Allocation, is_placeholder};
 pub use fact::{Fact, FactKey};
 pub use level::{
     ADDRESSES_LEVEL, DISKS_LEVEL, EVENTS_LEVEL, IMAGES_LEVEL, LARGE_CLUSTER, NEWEST_LEVEL, OPERATIONS_LEVEL,
-    RELEASES_LEVEL, RESTARTS_LEVEL, ROLLOUTS_LEVEL, TENANCY_LEVEL,
+    RELEASES_LEVEL, RESTARTS_LEVEL, ROLLOUTS_LEVEL, TELEMETRY_LEVEL, TENANCY_LEVEL,
 };
 pub use own_names::WILDCARD_OWNER;
 pub use replay_settings::ReplayDenied;

@@ -281,6 +281,7 @@ fn priority(query: &Query) -> Priority {
         | Query::StopIdle { .. } => Priority::Control,
         Query::Api(_)
         | Query::MachineEvents(_)
+        | Query::DependencyFaults(..)
         | Query::Config(_)
         | Query::Explain(_)
         | Query::InvalidateReplays(_)

@@ -95,6 +95,7 @@ pub(super) async fn learn_of_faults(
     JsonBody(news): JsonBody<FaultUpdate>,
 ) -> Result<Response, ApiError> {
     check_allowed(&state)?;
+    state.node().packet_router.record_calls_until(news.affects_requests_until_us());
     state.node().events.learn_of_faults(news);
     Ok(crate::body::ok_true())
 }

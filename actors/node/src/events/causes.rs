@@ -5,20 +5,24 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use serde::de::DeserializeOwned;
 use skein_clock as clock;
 use skein_cluster::{Backhaul, ClusterViewReader};
 use skein_events::{Entry, Event};
 use skein_machine::Machines;
-use skein_model::event::{KnownFault, Link, TraceKind};
-use skein_model::facts::{EVENTS_LEVEL, Facts};
+use skein_model::event::{DependencyFault, KnownFault, Link, Period, TraceKind};
+use skein_model::facts::{EVENTS_LEVEL, Facts, TELEMETRY_LEVEL};
+use skein_model::suspicion::Proximity as _;
 use skein_model::wire::Query;
 use skein_model::{MachineId, NodeNumber};
 use skein_routing::explain::{Evidence, Obstacles, RequestRecord};
+use skein_wireguard::PacketRouter;
 use tokio::task::JoinSet;
 
 use super::Events;
 
-/// Longer than a round trip through a third node, and short enough for `skein explain`.
+/// Longer than a round trip through a third node, and short enough for `skein explain`. A slow link gets up to
+/// twice as long.
 const QUERY_TIMEOUT: Duration = Duration::from_millis(800);
 const MAX_MACHINES_PER_QUERY: usize = 256;
 /// The latest events of each Machine that a node returns.
@@ -31,6 +35,7 @@ pub(crate) struct CauseFinder {
     pub(crate) reader: ClusterViewReader,
     pub(crate) backhaul: Backhaul,
     pub(crate) machines: Machines,
+    pub(crate) router: PacketRouter,
 }
 
 /// What is known about the obstacles of some requests.
@@ -40,16 +45,18 @@ pub(super) struct Findings {
     absences: Vec<Event>,
     of_machines: BTreeMap<MachineId, Vec<Arc<Entry>>>,
     faults: Vec<KnownFault>,
+    dependency_faults: Vec<DependencyFault>,
 }
 
 impl CauseFinder {
     /// Adds the causes to a record of this edge.
     pub(crate) async fn explain(&self, record: RequestRecord) -> RequestRecord {
         let obstacles = Obstacles::of(&record);
-        let findings = self.collect([&obstacles]).await;
         // A record has the time of the node's clock, which an injected fault may have shifted.
         let ago_us = clock::unix_us().saturating_sub(record.begun_ms * 1_000);
         let end_us = skein_events::now_us().saturating_sub(ago_us) + record.ended.took_us;
+        let time = Period { from_us: end_us - record.ended.took_us, until_us: end_us };
+        let findings = self.collect(std::slice::from_ref(&obstacles), time).await;
         RequestRecord { causes: findings.causes(&record, &obstacles, end_us), ..record }
     }
 
@@ -67,33 +74,93 @@ impl CauseFinder {
         machines.iter().take(MAX_MACHINES_PER_QUERY).filter_map(of_machine).flatten().collect()
     }
 
-    /// Asks each node once. The events of one that does not answer are missing.
-    pub(super) async fn collect<'a>(&self, obstacles: impl IntoIterator<Item = &'a Obstacles>) -> Findings {
+    /// Answers [`Query::DependencyFaults`]. Only the node of a Machine sees its packets, and knows the faults of its links.
+    pub(crate) fn own_dependency_faults(&self, machines: &[MachineId], time: Period) -> Vec<DependencyFault> {
         let facts = self.events.facts();
-        let mut by_node: BTreeMap<NodeNumber, BTreeSet<MachineId>> = BTreeMap::new();
-        for (machine, node) in obstacles.into_iter().flat_map(Obstacles::machines) {
-            by_node.entry(node).or_default().insert(machine);
+        let faults = self.events.kept().faults.clone();
+        let name_of = |node| Some(facts.node(node)?.name.clone());
+        let mut found = Vec::new();
+        for &machine in machines.iter().take(MAX_MACHINES_PER_QUERY) {
+            let Some(app) = self.machines.app_of(machine).and_then(|(app, _)| facts.app(app)) else {
+                continue;
+            };
+            for (dependency, periods) in self.router.calls_of(machine) {
+                for fault in faults.iter().filter(|fault| fault.affects(&dependency, name_of)) {
+                    let Some(time) = fault.reach().intersection(time) else { continue };
+                    found.push(DependencyFault {
+                        machine,
+                        org: app.org,
+                        dependency: dependency.app.clone(),
+                        fault: fault.link.clone(),
+                        is_momentary: fault.is_momentary,
+                        periods: periods.iter().filter_map(|used| used.intersection(time)).collect(),
+                    });
+                }
+            }
         }
-        let mut entries = self.own_events(&Vec::from_iter(by_node.remove(&self.number).unwrap_or_default()));
+        found
+    }
+
+    /// Asks the node of each Machine once, if the cluster has the format `level`. The part of a node that does not answer
+    /// is missing.
+    async fn ask_nodes<T: DeserializeOwned + Send + 'static>(
+        &self,
+        machines: BTreeSet<(MachineId, NodeNumber)>,
+        level: u32,
+        query: impl Fn(Vec<MachineId>) -> Query,
+        own_answer: impl Fn(&[MachineId]) -> Vec<T>,
+    ) -> Vec<T> {
+        let mut by_node: BTreeMap<NodeNumber, Vec<MachineId>> = BTreeMap::new();
+        for (machine, node) in machines {
+            by_node.entry(node).or_default().push(machine);
+        }
+        let mut found = own_answer(&by_node.remove(&self.number).unwrap_or_default());
         let cluster_view = self.reader.load();
         by_node.retain(|node, _| {
-            facts.level() >= EVENTS_LEVEL && cluster_view.nodes.get(node).is_some_and(|node| node.alive)
+            cluster_view.cluster_store.level() >= level
+                && cluster_view.nodes.get(node).is_some_and(|node| node.alive)
         });
         let mut queries = JoinSet::new();
-        for (node, machines) in by_node {
+        for (node, mut machines) in by_node {
+            machines.truncate(MAX_MACHINES_PER_QUERY);
+            let query = query(machines);
             let backhaul = self.backhaul.clone();
-            let query = Query::MachineEvents(machines.into_iter().take(MAX_MACHINES_PER_QUERY).collect());
+            let timeout = (backhaul.proximity().rtt(node) * 2).clamp(QUERY_TIMEOUT, QUERY_TIMEOUT * 2);
             queries.spawn(async move {
-                let answer = backhaul.ask(node, query, QUERY_TIMEOUT).await?;
-                anyhow::Ok(serde_json::from_slice::<Vec<Arc<Entry>>>(&answer)?)
+                anyhow::Ok(serde_json::from_slice::<Vec<T>>(&backhaul.ask(node, query, timeout).await?)?)
             });
         }
         for answer in queries.join_all().await {
             match answer {
-                Ok(more) => entries.extend(more),
-                Err(error) => tracing::debug!(%error, "a node did not return the events of its Machines"),
+                Ok(more) => found.extend(more),
+                Err(error) => {
+                    tracing::debug!(%error, "a node did not tell what has happened to its Machines")
+                }
             }
         }
+        found
+    }
+
+    /// `time` covers all of the requests.
+    pub(super) async fn collect(&self, obstacles: &[Obstacles], time: Period) -> Findings {
+        let facts = self.events.facts();
+        let had_fault =
+            self.events.kept().faults.iter().any(|fault| fault.reach().intersection(time).is_some());
+        let callers = if had_fault {
+            obstacles.iter().flat_map(Obstacles::tried_machines).collect()
+        } else {
+            BTreeSet::new()
+        };
+        let obstructed = obstacles.iter().flat_map(Obstacles::machines).collect();
+        let entries =
+            self.ask_nodes(obstructed, EVENTS_LEVEL, Query::MachineEvents, |own| self.own_events(own));
+        let dependency_faults = self.ask_nodes(
+            callers,
+            TELEMETRY_LEVEL,
+            |machines| Query::DependencyFaults(machines, time),
+            |own| self.own_dependency_faults(own, time),
+        );
+        let (entries, dependency_faults) = tokio::join!(entries, dependency_faults);
         let mut of_machines: BTreeMap<MachineId, Vec<Arc<Entry>>> = BTreeMap::new();
         for entry in entries {
             if let Some(machine) = entry.event.machine {
@@ -102,7 +169,14 @@ impl CauseFinder {
         }
         let kept = self.events.kept();
         let absences = kept.journal.absences().iter().map(|entry| entry.event.clone()).collect();
-        Findings { edge: self.number, facts, absences, of_machines, faults: kept.faults.clone() }
+        Findings {
+            edge: self.number,
+            facts,
+            absences,
+            of_machines,
+            faults: kept.faults.clone(),
+            dependency_faults,
+        }
     }
 }
 
@@ -114,11 +188,14 @@ impl Findings {
         let visible =
             entries.filter(|entry| entry.app.as_ref().is_some_and(|app| Some(app.org_id) == record.org_id));
         let events: Vec<&Event> = visible.map(|entry| &entry.event).chain(&self.absences).collect();
+        let dependency_faults =
+            self.dependency_faults.iter().filter(|fault| Some(fault.org) == record.org_id);
         obstacles.causes(&Evidence {
             start_us: end_us.saturating_sub(record.ended.took_us),
             end_us,
             events: &events,
             faults: &self.faults,
+            dependency_faults: &Vec::from_iter(dependency_faults),
             edge: self.edge,
             name_of: &|node| Some(self.facts.node(node)?.name.clone()),
         })

@@ -6,6 +6,7 @@ use std::time::Duration;
 use skein_edge::{EndedRequest, Recording};
 use skein_events::{Event, EventKind};
 use skein_model::MachineId;
+use skein_model::event::Period;
 use skein_model::facts::Facts;
 use skein_routing::explain::{Obstacles, RequestRecord};
 use skein_telemetry::Signal;
@@ -29,7 +30,9 @@ pub(super) async fn run(finder: &CauseFinder, requests: &mut mpsc::Receiver<Ende
         };
         tokio::time::sleep(SETTLE_TIME).await;
         let obstacles: Vec<Obstacles> = batch.iter().map(|request| Obstacles::of(&request.record)).collect();
-        let findings = finder.collect(&obstacles).await;
+        let starts = batch.iter().map(|request| request.end_us.saturating_sub(request.record.ended.took_us));
+        let time = Period { from_us: starts.min().unwrap_or(0), until_us: skein_events::now_us() };
+        let findings = finder.collect(&obstacles, time).await;
         for (request, obstacles) in batch.into_iter().zip(&obstacles) {
             let EndedRequest { kind, record, end_us, recording, .. } = request;
             let causes = findings.causes(&record, obstacles, end_us);

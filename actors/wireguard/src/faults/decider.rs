@@ -131,7 +131,7 @@ impl Decider {
                 self.resets.remove(&key);
                 None
             }
-            Segment::CarriesData | Segment::Empty => {
+            Segment::CarriesData | Segment::Empty | Segment::Closes => {
                 let (fault, effect) = match self.resets.get_mut(&key) {
                     Some(reset) => (reset.fault, reset.effect.take()),
                     None => (

@@ -21,8 +21,10 @@ pub(crate) enum Segment {
     Opens,
     Accepts,
     CarriesData,
-    /// It acknowledges data, or closes the connection.
+    /// It only acknowledges data.
     Empty,
+    /// It closes the connection, and has no data.
+    Closes,
     Resets,
 }
 
@@ -34,6 +36,7 @@ impl Summary {
                 _ if packet.rst() => Segment::Resets,
                 (true, false) => Segment::Opens,
                 (true, true) => Segment::Accepts,
+                (false, _) if packet.payload().is_empty() && packet.fin() => Segment::Closes,
                 (false, _) if packet.payload().is_empty() => Segment::Empty,
                 (false, _) => Segment::CarriesData,
             };

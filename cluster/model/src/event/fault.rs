@@ -2,8 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{Event, EventKind, Link};
-use crate::id::{MachineId, NodeName};
+use super::{Dependency, Event, EventKind, Link, Period};
+use crate::id::{MachineId, NodeName, NodeNumber};
 
 /// How long after the end of a fault an event may still be its effect, in microseconds.
 const AFTEREFFECT_US: u64 = 2_000_000;
@@ -18,9 +18,23 @@ pub struct FaultUpdate {
     pub events: Vec<Event>,
 }
 
+impl FaultUpdate {
+    /// Until when a request can meet one of the faults, in microseconds since 1970.
+    pub fn affects_requests_until_us(&self) -> u64 {
+        let faults = self.faults.iter().filter(|fault| fault.affects_requests);
+        faults.map(|fault| fault.reach().until_us).max().unwrap_or(0)
+    }
+}
+
 /// A fault, from the point of view of one node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KnownFault {
+    /// Its number in the testbed, which is also that of its [`AppFault`](crate::app_faults::AppFault)s.
+    #[serde(default)]
+    pub number: u64,
+    /// Whether it ends with its injection, as a crash does.
+    #[serde(default)]
+    pub is_momentary: bool,
     /// To the event of its injection.
     pub link: Link,
     /// The node that has the fault, or the peers to which this node's links have it.
@@ -35,6 +49,24 @@ pub struct KnownFault {
 }
 
 impl KnownFault {
+    /// The time in which a call to a dependency can meet the fault.
+    pub fn reach(&self) -> Period {
+        let aftereffect_us = if self.is_momentary { AFTEREFFECT_US } else { 0 };
+        Period {
+            from_us: self.start_us,
+            until_us: self.end_us.unwrap_or(u64::MAX).saturating_add(aftereffect_us),
+        }
+    }
+
+    /// Whether the fault is one of the dependency, of its node, or of the way there.
+    pub fn affects(&self, dependency: &Dependency, name_of: impl Fn(NodeNumber) -> Option<NodeName>) -> bool {
+        let is_affected = |(machine, node): &(MachineId, NodeNumber)| {
+            self.machines.contains(machine) || name_of(*node).is_some_and(|node| self.nodes.contains(&node))
+        };
+        let are_all_affected = !dependency.machines.is_empty() && dependency.machines.iter().all(is_affected);
+        self.affects_requests && (are_all_affected || dependency.faults.contains(&self.number))
+    }
+
     pub fn was_active(&self, from_us: u64, until_us: u64) -> bool {
         self.start_us <= until_us && self.end_us.is_none_or(|end_us| end_us >= from_us)
     }
@@ -64,6 +96,8 @@ mod tests {
     fn fault_explains_only_events_of_its_place_and_time() {
         let name = |text: &str| text.parse::<NodeName>().unwrap();
         let fault = KnownFault {
+            number: 1,
+            is_momentary: false,
             link: Link { to: ID, text: "kill iad-1".into() },
             nodes: vec![name("iad-1")],
             machines: Vec::new(),

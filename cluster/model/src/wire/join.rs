@@ -9,8 +9,13 @@ use crate::region::RegionCode;
 
 /// The ALPN protocols for joining the cluster, used by nodes without a certificate. Each number is the newest
 /// [format level](crate::facts::NEWEST_LEVEL) that the joining binary reads. The newest comes first.
-pub const JOIN_ALPNS: [(u32, &[u8]); 4] =
-    [(4, b"skein-join/4"), (3, b"skein-join/3"), (2, b"skein-join/2"), (1, b"skein-join/1")];
+pub const JOIN_ALPNS: [(u32, &[u8]); 5] = [
+    (5, b"skein-join/5"),
+    (4, b"skein-join/4"),
+    (3, b"skein-join/3"),
+    (2, b"skein-join/2"),
+    (1, b"skein-join/1"),
+];
 
 /// The request of a new node to join the cluster, sent to a member.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

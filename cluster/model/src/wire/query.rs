@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::invalidation::Invalidation;
 use crate::codec;
+use crate::event::Period;
 use crate::facts::AddressPair;
 use crate::id::{AppId, ConfigHash, HostName, MachineId, NodeNumber};
 use crate::image::Digest;
@@ -102,6 +103,9 @@ pub enum Query {
     Restarting,
     /// From format level 4 on. The answer has the latest events of these Machines, as JSON.
     MachineEvents(Vec<MachineId>),
+    /// From format level 5 on. The answer has the [`DependencyFault`](crate::event::DependencyFault)s of these Machines in
+    /// that time, as JSON.
+    DependencyFaults(Vec<MachineId>, Period),
 }
 
 /// A data key, and the CA for nodes whose key it encrypts.
@@ -146,6 +150,7 @@ impl Query {
             | Self::Barrier(_)
             | Self::Explain(_)
             | Self::MachineEvents(_)
+            | Self::DependencyFaults(..)
             | Self::Demand { .. }
             | Self::Start(_)
             | Self::InvalidateReplays(_)

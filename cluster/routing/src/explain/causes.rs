@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use skein_model::event::{Event, EventKind, KnownFault, Link};
+use skein_model::event::{DependencyFault, Event, EventKind, KnownFault, Link, Period};
 use skein_model::id::{MachineId, NodeName, NodeNumber};
 
 use super::{DecisionRecord, MachineVerdict, NotChosenReason, RecordedStep, RequestRecord, Verdict};
@@ -39,6 +39,8 @@ pub struct Evidence<'a> {
     /// The absences of peers, and the events of the [`Obstacles::machines`].
     pub events: &'a [&'a Event],
     pub faults: &'a [KnownFault],
+    /// Those of the [`Obstacles::tried_machines`].
+    pub dependency_faults: &'a [&'a DependencyFault],
     pub edge: NodeNumber,
     pub name_of: &'a dyn Fn(NodeNumber) -> Option<NodeName>,
 }
@@ -94,6 +96,11 @@ impl Obstacles {
         machines.filter_map(|machine| Some((*machine, *self.places.get(machine)?)))
     }
 
+    /// The Machines to which the request was sent, with their nodes.
+    pub fn tried_machines(&self) -> impl Iterator<Item = (MachineId, NodeNumber)> {
+        self.tried.iter().filter_map(|machine| Some((*machine, *self.places.get(machine)?)))
+    }
+
     /// The causes, each with a sentence about the request.
     pub fn causes(&self, evidence: &Evidence<'_>) -> Vec<Link> {
         let name_of = |machine| (evidence.name_of)(*self.places.get(machine)?);
@@ -126,6 +133,12 @@ impl Obstacles {
         let faults = evidence.faults.iter().filter(is_unexplained);
         let faults = faults
             .map(|fault| Link { to: fault.link.to, text: format!("the request met {}", fault.link.text) });
+        let time = Period { from_us: evidence.start_us, until_us: evidence.end_us };
+        let of_dependencies = evidence.dependency_faults.iter().filter(|fault| {
+            self.tried.contains(&fault.machine)
+                && fault.periods.iter().any(|used| used.intersection(time).is_some())
+        });
+        let faults = faults.chain(of_dependencies.map(|fault| fault.cause()));
         let mut seen = BTreeSet::new();
         let causes = found.iter().map(|(lead, event)| evidence.sentence(lead, event)).chain(faults);
         causes.filter(|cause| seen.insert(cause.to)).take(MAX_CAUSES).collect()

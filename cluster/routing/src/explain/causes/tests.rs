@@ -48,6 +48,8 @@ fn name(n: usize) -> NodeName {
 fn fault(n: usize) -> KnownFault {
     let link = event(EventKind::FaultInjection, "the fault `f`", 1, 1).link();
     KnownFault {
+        number: 1,
+        is_momentary: false,
         link,
         nodes: vec![name(n)],
         machines: Vec::new(),
@@ -59,6 +61,15 @@ fn fault(n: usize) -> KnownFault {
 
 /// The causes of a request in the hundredth second.
 fn causes(steps: Vec<RecordedStep>, events: &[Event], faults: &[KnownFault]) -> Vec<String> {
+    causes_with_dependencies(steps, events, faults, &[])
+}
+
+fn causes_with_dependencies(
+    steps: Vec<RecordedStep>,
+    events: &[Event],
+    faults: &[KnownFault],
+    dependency_faults: &[&DependencyFault],
+) -> Vec<String> {
     let record = RequestRecord {
         request_id: "01JNRQ9VVKJ7HZFMJWJB3M3RYN-nrt".parse().unwrap(),
         trace_id: None,
@@ -80,6 +91,7 @@ fn causes(steps: Vec<RecordedStep>, events: &[Event], faults: &[KnownFault]) -> 
         end_us: 101 * SECOND,
         events,
         faults,
+        dependency_faults,
         edge: NodeNumber(0),
         name_of: &name_of,
     };
@@ -168,4 +180,21 @@ fn absence_that_has_ended_is_told_as_an_absence() {
         causes(steps, &[absence], &[]),
         ["the edge could not reach a node: iad-1 did not answer nrt-1 for 5.0 s"]
     );
+}
+
+#[test]
+fn fault_before_a_dependency_is_a_cause_only_if_the_machine_used_it_meanwhile() {
+    let causes = |machine, from_s, until_s| {
+        let used = DependencyFault {
+            machine: MachineId::from_bits(machine),
+            org: skein_model::OrgId(1.into()),
+            dependency: "db".parse().ok(),
+            fault: fault(2).link,
+            is_momentary: false,
+            periods: vec![Period { from_us: from_s * SECOND, until_us: until_s * SECOND }],
+        };
+        causes_with_dependencies(vec![decided(&[verdict(0, Verdict::Chosen)])], &[], &[fault(2)], &[&used])
+    };
+    assert_eq!(causes(0, 99, 102), ["during the request, its Machine used db under the fault `f`"]);
+    assert_eq!([causes(0, 98, 99), causes(0, 102, 103), causes(1, 99, 102)].concat(), [""; 0]);
 }
