@@ -230,6 +230,7 @@ pub(crate) fn decide(
     span.set(attr::ROUTE_PASSED_OVER, || routing.steps().passed_over());
     if let Some(code) = code {
         span.set(attr::ROUTE_CANDIDATES, || 0i64);
+        span.set_app(&cluster_view.cluster_store, routing.app());
         span.set(attr::ERROR_CODE, || code.as_str());
         // A request that waits has not failed.
         if matches!(step, Step::Fail(_)) {

@@ -22,6 +22,7 @@ pub(crate) async fn wait(
         Wait::Turn { until, or_cluster_view_change } => (until, or_cluster_view_change),
     };
     let span = trace.queue();
+    span.set_app(&cluster_view.cluster_store, routing.app());
     if let Some(target) = routing.awaited_start() {
         span.set(attr::AUTOSTART, || target.to_string());
     }
