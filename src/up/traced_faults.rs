@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use skein_chaos::Faults;
-use skein_telemetry::Exporter;
+use skein_telemetry::{Collectors, Exporter};
 use skein_testbed::Testbed;
 
 /// How long the end of a testbed waits for a collector.
@@ -13,7 +13,7 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 /// Dropping this ends the traces of the active faults, and sends what is left.
 pub(super) struct TracedFaults {
     faults: Faults,
-    exporter: Option<Exporter>,
+    exporter: Exporter,
 }
 
 impl TracedFaults {
@@ -22,10 +22,8 @@ impl TracedFaults {
         let exporter =
             skein_telemetry::exporter("testbed", &[&[testbed.describe().otlp.grpc], otlp].concat())?;
         let sender = exporter.clone();
-        let faults = Faults::new(
-            testbed.clone(),
-            Arc::new(move |event| sender.iter().for_each(|sender| sender.event(event, None))),
-        );
+        let faults =
+            Faults::new(testbed.clone(), Arc::new(move |event| sender.event(Collectors::All, event, None)));
         Ok(Self { faults, exporter })
     }
 
@@ -37,6 +35,6 @@ impl TracedFaults {
 impl Drop for TracedFaults {
     fn drop(&mut self) {
         self.faults.close();
-        self.exporter.iter().for_each(|exporter| exporter.flush(FLUSH_TIMEOUT));
+        self.exporter.finish(FLUSH_TIMEOUT);
     }
 }

@@ -4,6 +4,7 @@ use std::cell::Cell;
 use std::net::IpAddr;
 use std::num::NonZeroU32;
 use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 
 use arc_swap::ArcSwap;
@@ -53,8 +54,9 @@ pub struct DnsConfig {
     pub geo_database: Option<PathBuf>,
     /// The limit of public responses over UDP to one network.
     pub responses_per_second: Option<NonZeroU32>,
-    /// Which queries are traced; `None` on a node without a collector.
-    pub sampling: Option<Sampling>,
+    /// Which queries are traced, while `exports_spans` is set.
+    pub sampling: Sampling,
+    pub exports_spans: Arc<AtomicBool>,
 }
 
 impl Default for DnsConfig {
@@ -68,7 +70,8 @@ impl Default for DnsConfig {
             region: None,
             geo_database: None,
             responses_per_second: None,
-            sampling: None,
+            sampling: Sampling::default(),
+            exports_spans: Arc::default(),
         }
     }
 }
@@ -87,7 +90,7 @@ struct Inner {
     waiting: WaitingQueries,
     counters: Counters,
     steering: Steering,
-    sampler: Option<Sampler>,
+    sampler: Sampler,
 }
 
 impl std::fmt::Debug for Dns {
@@ -115,7 +118,7 @@ impl Dns {
         let forwarder = ArcSwap::default();
         let counters = Counters::default();
         let steering = Steering::new(config.region);
-        let sampler = config.sampling.map(Sampler::new);
+        let sampler = Sampler::new(config.sampling);
         Self(Arc::new(Inner { config, reader, proximity, forwarder, waiting, counters, steering, sampler }))
     }
 
@@ -181,9 +184,9 @@ impl Dns {
                 return QueryStep::Done(response::header_only(&asked, code));
             }
         };
-        let is_sampled =
-            |sampler: &Sampler| sampler.decide(None, clock::monotonic_ms(), &mut Entropy::default());
-        if !self.0.sampler.as_ref().is_some_and(is_sampled) {
+        let is_sampled = self.0.config.exports_spans.load(Ordering::Relaxed)
+            && self.0.sampler.decide(None, clock::monotonic_ms(), &mut Entropy::default());
+        if !is_sampled {
             return self.respond(request);
         }
         let span = QuerySpan::begin(&request, transport, &self.0.reader.load());

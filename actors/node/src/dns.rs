@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 use anyhow::Context as _;
 use skein_cluster::ClusterViewReader;
@@ -68,7 +69,8 @@ fn bind(at: SocketAddr, key: &str, kept: &KeptSockets) -> anyhow::Result<Sockets
 pub(super) fn server(
     settings: &DnsSettings,
     region: RegionCode,
-    sampling: Option<Sampling>,
+    sampling: Sampling,
+    exports_spans: Arc<AtomicBool>,
     reader: ClusterViewReader,
     peers: Arc<Peers>,
 ) -> anyhow::Result<Dns> {
@@ -91,6 +93,7 @@ pub(super) fn server(
             settings.responses_per_second.unwrap_or(RESPONSES_PER_SECOND),
         ),
         sampling,
+        exports_spans,
         ..DnsConfig::default()
     };
     Ok(Dns::new(config, reader, peers))

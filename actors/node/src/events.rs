@@ -19,7 +19,7 @@ use skein_model::NodeName;
 use skein_model::event::{FaultUpdate, KnownFault, Link, TraceKind};
 use skein_model::facts::Facts;
 use skein_progress as progress;
-use skein_telemetry::{Exporter, Signal};
+use skein_telemetry::{Collectors, Exporter};
 use tokio::sync::{Notify, mpsc, watch};
 
 use self::file::EventFile;
@@ -32,7 +32,7 @@ pub struct Events(Arc<EventParts>);
 struct EventParts {
     node: NodeName,
     facts: watch::Receiver<(u64, Arc<Facts>)>,
-    exporter: Option<Exporter>,
+    exporter: Exporter,
     kept: Mutex<StoredEvents>,
     /// Notified for each new entry of the journal.
     added: Notify,
@@ -53,12 +53,11 @@ impl Events {
     pub(crate) fn start(
         node: NodeName,
         facts: watch::Receiver<(u64, Arc<Facts>)>,
-        exporter: Option<Exporter>,
+        exporter: Exporter,
         data_dir: &Path,
     ) -> Self {
         let (file, journal) = EventFile::open(data_dir);
-        let (follow_ups, ended_requests) =
-            FollowUps::new(exporter.as_ref().is_some_and(|exporter| exporter.takes(Signal::Traces)));
+        let (follow_ups, ended_requests) = FollowUps::new(exporter.takes_spans());
         let events = Self(Arc::new(EventParts {
             node,
             facts,
@@ -76,9 +75,8 @@ impl Events {
         events
     }
 
-    /// `None` if the node has no collector.
-    pub fn exporter(&self) -> Option<&Exporter> {
-        self.0.exporter.as_ref()
+    pub fn exporter(&self) -> &Exporter {
+        &self.0.exporter
     }
 
     pub(crate) fn follow_ups(&self) -> FollowUps {
@@ -116,9 +114,7 @@ impl Events {
             });
         }
         self.0.added.notify_one();
-        if let Some(exporter) = self.exporter() {
-            exporter.event(&event, app.as_ref());
-        }
+        self.exporter().event(Collectors::All, &event, app.as_ref());
     }
 
     /// Replaces the known faults. The testbed has exported its events itself.
@@ -149,7 +145,7 @@ impl Events {
         let mut families = Families::default();
         let help = "Requests that met an obstacle, and got no links, trace or line in the app's log because of a limit.";
         families.counters("skein_telemetry_skipped_requests", help, [(vec![], self.0.follow_ups.skipped())]);
-        [families].into_iter().chain(self.exporter().map(Exporter::metrics)).collect()
+        [families, self.exporter().metrics()].into_iter().collect()
     }
 
     async fn keep_saving(&self) {

@@ -99,8 +99,8 @@ pub struct NodeHandle {
     /// The activity of the cluster, for live views.
     pub activity: ActivityFeed,
     pub events: Events,
-    /// The receiver for the telemetry of Machines; `None` if the node has no collector.
-    pub receiver: Option<skein_telemetry::Receiver>,
+    /// The receiver for the telemetry of Machines.
+    pub receiver: skein_telemetry::Receiver,
     pub actors: ActorTree,
 }
 

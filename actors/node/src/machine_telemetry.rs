@@ -12,7 +12,7 @@ use skein_machine::TelemetryReceiver;
 use skein_model::{MachineId, NodeName, RegionCode};
 use skein_progress as progress;
 use skein_storage::cluster_store::ClusterStore;
-use skein_telemetry::{Exporter, MACHINE_HEADER, Receiver, Sender, Senders};
+use skein_telemetry::{Collectors, Exporter, MACHINE_HEADER, Receiver, Sender, Senders};
 use tokio_util::sync::CancellationToken;
 
 use crate::machine_secrets::MachineSecrets;
@@ -29,6 +29,7 @@ pub(super) struct OwnMachines {
 }
 
 struct KnownSenders {
+    exporter: Exporter,
     machines: OwnMachines,
     secrets: MachineSecrets,
 }
@@ -52,14 +53,19 @@ impl Senders for KnownSenders {
     }
 
     fn is_foreign_name(&self, sender: &Sender, name: &str) -> bool {
-        self.machines.cluster_store.state().app_by_name(name).is_some_and(|app| app.org != sender.app.org_id)
+        let facts = self.machines.cluster_store.state();
+        let mut of_nodes =
+            facts.nodes().map(|node| self.exporter.service_name_of(node.name.as_str(), node.region.as_str()));
+        of_nodes.any(|service| service.eq_ignore_ascii_case(name))
+            || facts.app_by_name(name).is_some_and(|app| app.org != sender.app.org_id)
     }
 }
 
-/// The receiver of a node that has a collector.
+/// The receiver of a node. It serves Machines while the node has a collector.
 #[derive(Debug, Clone)]
 pub(super) struct MachineTelemetry {
     pub(super) receiver: Receiver,
+    exporter: Exporter,
     secrets: MachineSecrets,
     listener: Arc<TcpListener>,
 }
@@ -73,14 +79,17 @@ impl MachineTelemetry {
     ) -> Self {
         // Machines that outlive a restart keep these secrets, also when the cluster's key is replaced.
         let secrets = MachineSecrets::new(&data_key.only_first(), "skein OTLP");
-        let receiver = Receiver::new(exporter, Arc::new(KnownSenders { machines, secrets: secrets.clone() }));
-        Self { receiver, secrets, listener: Arc::new(listener) }
+        let senders = KnownSenders { exporter: exporter.clone(), machines, secrets: secrets.clone() };
+        let receiver = Receiver::new(exporter.clone(), Arc::new(senders));
+        Self { exporter, receiver, secrets, listener: Arc::new(listener) }
     }
 
     /// What Machines are told.
     pub(super) fn for_machines(&self, is_testbed: bool) -> std::io::Result<TelemetryReceiver> {
         let secrets = self.secrets.clone();
+        let exporter = self.exporter.clone();
         Ok(TelemetryReceiver {
+            has_collector: Arc::new(move || exporter.has(Collectors::All)),
             loopback: self.listener.local_addr()?,
             header: Arc::new(move |machine| {
                 format!("{MACHINE_HEADER}={machine}.{}", secrets.password(machine))
@@ -103,7 +112,7 @@ impl MachineTelemetry {
                     DescriptorShortage::log("a Machine's connection for telemetry was closed");
                 }
                 Ok((stream, _)) => {
-                    if !self.receiver.serve(stream, None) {
+                    if !self.receiver.serve(stream, None) && self.exporter.has(Collectors::All) {
                         progress::failed("too many connections for telemetry are open");
                     }
                 }

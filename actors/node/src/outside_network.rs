@@ -55,8 +55,7 @@ pub(super) struct OutsideConnector {
     pub(super) servers: Arc<OnceLock<NodeServers>>,
     /// Whether the node has `public_bind`.
     pub(super) has_public_ports: bool,
-    /// `None` if the node has no collector.
-    pub(super) telemetry: Option<skein_telemetry::Receiver>,
+    pub(super) telemetry: skein_telemetry::Receiver,
 }
 
 #[derive(Debug)]
@@ -288,11 +287,7 @@ impl OutsideConnector {
     fn serve_telemetry(&self, caller: PrivateAddress) -> io::Result<DuplexStream> {
         let machine = self.machine_with_network(caller).or_else(|| self.machine(caller));
         let (client_end, server_end) = tokio::io::duplex(STREAM_BUFFER_BYTES);
-        let is_served = self
-            .telemetry
-            .as_ref()
-            .zip(machine)
-            .is_some_and(|(receiver, machine)| receiver.serve(server_end, Some(machine.id)));
+        let is_served = machine.is_some_and(|machine| self.telemetry.serve(server_end, Some(machine.id)));
         if is_served { Ok(client_end) } else { Err(io::ErrorKind::ConnectionRefused.into()) }
     }
 

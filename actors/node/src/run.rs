@@ -98,9 +98,8 @@ impl Node {
         }
         let store = prepared.open_machines(found.fresh)?;
         let Sockets { api, api_tls, backhaul, dns, wireguard, socks } = sockets;
-        let exporter = telemetry.exporter().cloned();
-        let otlp =
-            exporter.as_ref().map(|_| ports.bind_otlp(prepared.last_ports, &prepared.sockets)).transpose()?;
+        let exporter = telemetry.exporter().clone();
+        let otlp = ports.bind_otlp(prepared.last_ports, &prepared.sockets)?;
         let is_new = found.fresh;
         let cluster = Cluster::join(&prepared, found, backhaul).await?;
         let name = cluster.identity.name();

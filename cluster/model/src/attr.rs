@@ -18,6 +18,11 @@ pub const PREFIX: &str = "skein.";
 /// The target of spans that are exported. Only sampled requests create such spans.
 pub const SPAN_TARGET: &str = "skein::trace";
 
+/// The target of a Machine's line that only collectors get, since the node's log has had enough for this second.
+pub const UNLOGGED_LINE_TARGET: &str = "skein::line::unlogged";
+/// The target of an event that stands for a line beyond the rate of collectors too.
+pub const DROPPED_LINE_TARGET: &str = "skein::line::dropped";
+
 /// The name of the event of a span for each of its causes.
 pub const CAUSE_EVENT: &str = "cause";
 

@@ -14,6 +14,7 @@ pub mod build;
 pub mod cluster_view;
 pub mod code;
 pub mod codec;
+pub mod collector;
 pub mod disk;
 pub mod domain;
 pub mod edge_tracker;

@@ -1,5 +1,6 @@
 //! Addresses and protocols of trace collectors.
 
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -7,6 +8,9 @@ use http::{HeaderMap, Uri};
 use rustls::pki_types::TrustAnchor;
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{ClientConfig, RootCertStore};
+use skein_cluster::BoxFuture;
+use skein_http::Stream;
+use skein_model::AppName;
 use skein_otlp::Signal;
 
 /// The path of traces below an address of OTLP over HTTP.
@@ -41,6 +45,30 @@ pub(super) struct Collector {
     pub(super) roots: Vec<TrustAnchor<'static>>,
     /// The certificate that the node shows to the collector.
     pub(super) identity: Option<Arc<CertifiedKey>>,
+    /// `None` for a collector outside the cluster.
+    pub(super) app: Option<CollectorApp>,
+}
+
+/// An app of the cluster that is a collector.
+#[derive(Debug, Clone)]
+pub struct CollectorApp {
+    pub name: AppName,
+    pub connector: Arc<dyn AppConnector>,
+}
+
+/// Connects to one app over its private network.
+pub trait AppConnector: std::fmt::Debug + Send + Sync {
+    fn connect(&self, host: &str, port: u16) -> BoxFuture<'static, io::Result<Box<dyn Stream>>>;
+}
+
+/// The collector that the operator has set for all nodes.
+#[derive(Debug)]
+pub struct SharedCollector {
+    pub url: String,
+    pub headers: HeaderMap,
+    /// The node's `service.name`, unless the environment has one.
+    pub service_name: String,
+    pub app: Option<CollectorApp>,
 }
 
 impl Collector {
@@ -70,6 +98,7 @@ impl Collector {
             timeout: TIMEOUT,
             roots: Vec::new(),
             identity: None,
+            app: None,
         })
     }
 

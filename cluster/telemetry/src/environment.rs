@@ -19,7 +19,7 @@ use super::collector::Collector;
 
 /// How long a span or a log record may wait for the rest of its batch.
 const BATCH_DELAY_MS: u32 = 200;
-/// Spans or log records in the queue of a collector. This covers ten seconds without an answer, at 50 traces of 8 spans
+/// Spans or log records of one source that wait for a collector. This covers ten seconds without an answer, at 50 traces of 8 spans
 /// per second.
 const QUEUE_SIZE: usize = 4_096;
 /// A queue is allocated at once, and takes about 360 bytes per span.
@@ -39,7 +39,7 @@ struct SignalKind {
 
 /// A batch takes about 40 KB.
 const TRACES: SignalKind = SignalKind { name: "TRACES", processor: "BSP", item: "SPAN", batch_size: 64 };
-/// With the longest lines, a batch is half of the 4 MiB that a server of gRPC accepts by default.
+/// A batch takes about 100 KB.
 const LOGS: SignalKind = SignalKind { name: "LOGS", processor: "BLRP", item: "LOGRECORD", batch_size: 256 };
 /// Metrics have no variables for batches, and share those of spans.
 const METRICS: SignalKind = SignalKind { name: "METRICS", processor: "BSP", item: "SPAN", batch_size: 64 };
@@ -65,13 +65,14 @@ pub(super) struct Environment {
 /// How a signal is exported.
 #[derive(Debug, Clone)]
 pub(super) struct SignalSettings {
-    /// Empty if the signal is turned off.
+    pub(super) is_enabled: bool,
+    /// Those of the node itself; none if the signal is turned off.
     pub(super) collectors: Vec<Collector>,
     pub(super) uses_gzip: bool,
     pub(super) batch_delay: Duration,
     pub(super) batch_size: usize,
     pub(super) queue_size: usize,
-    /// The time for a batch, if the collector's timeout is not shorter.
+    /// The time for a request, if the collector's timeout is not shorter.
     pub(super) export_timeout: Duration,
     pub(super) max_attributes: u32,
     /// In characters.
@@ -158,7 +159,9 @@ fn signal(
     let exporters = exporters(variables, name);
     let has_default = exporters.contains(&Exporter::Otlp) && collectors.is_empty();
     collectors.extend(endpoint::collector(variables, name, has_default));
-    if variables.flag("OTEL_SDK_DISABLED") == Some(true) || exporters.contains(&Exporter::None) {
+    let is_enabled =
+        variables.flag("OTEL_SDK_DISABLED") != Some(true) && !exporters.contains(&Exporter::None);
+    if !is_enabled {
         collectors.clear();
     }
     let uses_gzip = variables.otlp(name, "COMPRESSION", |variables, name| {
@@ -169,6 +172,7 @@ fn signal(
         variables.number(&of_processor("SCHEDULE_DELAY"), 0..=MAX_NUMBER).unwrap_or(BATCH_DELAY_MS);
     SignalSettings {
         collectors,
+        is_enabled,
         uses_gzip: uses_gzip.unwrap_or(false),
         // Without any delay, the SDK's thread would never sleep.
         batch_delay: Duration::from_millis(delay_ms.max(1).into()),

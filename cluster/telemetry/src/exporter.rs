@@ -4,54 +4,58 @@
 //! proxy for that time. So all of it runs on threads of the lowest priority, which run when the proxy is idle.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::Context as _;
+use opentelemetry_sdk::trace::{SdkTracerProvider, SpanProcessor as _};
 use skein_clock as clock;
 use skein_cluster::metrics::Families;
 use skein_model::attr;
+use skein_model::collector::CollectorStatus;
 use skein_model::event::{AppLabel, Event, EventKind};
 use skein_otlp::proto::resource::v1::Resource;
 use skein_otlp::{Message, Signal};
 use tokio::runtime::{Builder, Runtime};
 
+use crate::collector::{Collector, SharedCollector};
 use crate::environment::Environment;
-use crate::forward::{Forwarder, Origin};
-use crate::losses::Losses;
+use crate::forward::{Collectors, Forwarder, Queued, Source, SourceKind};
+use crate::losses::Loss;
 use crate::metrics::{self, Period};
 use crate::records::{self, Attributes, Span, pair};
+use crate::resource::OwnResource;
+use crate::tracer::LazyProcessor;
 
 const LOWEST_PRIORITY: i32 = 19;
 
-/// Clones share their queues. No method but [`Self::flush`] waits for a collector.
+/// Clones share their queues. Only [`Self::flush`] and [`Self::finish`] wait for a collector.
 #[derive(Debug, Clone)]
 pub struct Exporter(Arc<ExporterParts>);
 
 #[derive(Debug)]
 struct ExporterParts {
     environment: Environment,
-    /// The attributes of the process's resource.
-    resource: Vec<(String, String)>,
-    forwarder: Forwarder,
-    losses: Arc<Losses>,
+    resource: Arc<OwnResource>,
+    forwarder: Arc<Forwarder>,
+    processor: LazyProcessor,
+    takes_spans: Arc<AtomicBool>,
     started_us: u64,
     /// `None` only while this is dropped.
-    runtime: Option<Arc<Runtime>>,
+    runtime: Option<Runtime>,
 }
 
 impl Drop for ExporterParts {
     fn drop(&mut self) {
         // Dropping a runtime blocks, which a task of another runtime may not do.
-        if let Some(runtime) = self.runtime.take().and_then(Arc::into_inner) {
+        if let Some(runtime) = self.runtime.take() {
             runtime.shutdown_background();
         }
     }
 }
 
 /// Runs `start` on a thread of the lowest priority, which the threads that it starts inherit.
-pub(crate) fn with_lowest_priority<T: Send>(
-    start: impl FnOnce() -> anyhow::Result<T> + Send,
-) -> anyhow::Result<T> {
+fn with_lowest_priority<T: Send>(start: impl FnOnce() -> anyhow::Result<T> + Send) -> anyhow::Result<T> {
     let start = || {
         // If the priority cannot be set, the export still works but delays the proxy more.
         let _result = rustix::process::setpriority_process(None, LOWEST_PRIORITY);
@@ -65,53 +69,95 @@ pub(crate) fn with_lowest_priority<T: Send>(
 }
 
 impl Exporter {
-    /// `None` if there is no collector.
     pub(crate) fn start(
         environment: Environment,
-        resource: Vec<(String, String)>,
-    ) -> anyhow::Result<Option<Self>> {
-        if Signal::ALL.iter().all(|signal| environment.of(*signal).collectors.is_empty()) {
-            return Ok(None);
-        }
+        instance: &str,
+        region: Option<&str>,
+    ) -> anyhow::Result<Self> {
         let runtime = with_lowest_priority(|| {
             let runtime =
                 Builder::new_multi_thread().worker_threads(1).thread_name("telemetry").enable_all().build();
             runtime.context("start the runtime for telemetry")
         })?;
-        let losses = Arc::default();
-        Ok(Some(Self(Arc::new(ExporterParts {
-            forwarder: Forwarder::start(&environment, &runtime, &losses),
+        Ok(Self(Arc::new(ExporterParts {
+            forwarder: Arc::new(Forwarder::start(&environment, &runtime)),
+            resource: Arc::new(OwnResource::new(environment.resource.clone(), instance, region)),
             environment,
-            resource,
-            losses,
+            processor: LazyProcessor::default(),
+            takes_spans: Arc::default(),
             started_us: skein_events::now_us(),
-            runtime: Some(Arc::new(runtime)),
-        }))))
+            runtime: Some(runtime),
+        })))
     }
 
-    pub(crate) fn runtime(&self) -> &Arc<Runtime> {
+    /// The provider for the spans of the proxy.
+    pub(crate) fn tracer(&self) -> anyhow::Result<SdkTracerProvider> {
+        self.follow_collectors()?;
+        Ok(self.0.processor.provider(self.0.environment.span_limits))
+    }
+
+    /// Spans and lines are made only while they have a collector.
+    fn follow_collectors(&self) -> anyhow::Result<()> {
+        let ExporterParts { environment, resource, forwarder, processor, takes_spans, .. } = &*self.0;
+        if self.takes(Signal::Traces) {
+            with_lowest_priority(|| processor.start(&environment.traces, forwarder, resource))?;
+        }
+        takes_spans.store(self.takes(Signal::Traces), Ordering::Relaxed);
+        tracing::callsite::rebuild_interest_cache();
+        Ok(())
+    }
+
+    /// Replaces the collector of the cluster. Those of the node's own settings stay. Blocks for the start of a thread.
+    ///
+    /// # Errors
+    /// When the address is not valid, or no thread can be started.
+    pub fn set_shared_collector(&self, shared: Option<SharedCollector>) -> anyhow::Result<()> {
+        self.0.resource.set_service_name(shared.as_ref().map(|shared| shared.service_name.as_str()));
+        let parse = |SharedCollector { url, headers, app, .. }| {
+            Collector::parse(&url).map(|collector| Collector { headers, app, ..collector })
+        };
+        let collector = shared.map(parse).transpose().map_err(anyhow::Error::msg)?;
+        self.0.forwarder.set_shared(collector.as_ref(), &self.0.environment, self.runtime());
+        self.follow_collectors()
+    }
+
+    pub(crate) fn runtime(&self) -> &Runtime {
         self.0.runtime.as_ref().expect("invariant: the runtime is taken only when the last handle is dropped")
-    }
-
-    pub(crate) fn environment(&self) -> &Environment {
-        &self.0.environment
-    }
-
-    pub(crate) fn losses(&self) -> &Arc<Losses> {
-        &self.0.losses
-    }
-
-    pub(crate) fn resource(&self) -> &[(String, String)] {
-        &self.0.resource
     }
 
     /// Whether the signal has a collector.
     pub fn takes(&self, signal: Signal) -> bool {
-        !self.0.environment.of(signal).collectors.is_empty()
+        self.0.forwarder.takes(signal)
+    }
+
+    /// Follows [`Self::takes`] for spans.
+    pub fn takes_spans(&self) -> Arc<AtomicBool> {
+        Arc::clone(&self.0.takes_spans)
+    }
+
+    pub fn has(&self, which: Collectors<'_>) -> bool {
+        self.0.forwarder.has(which)
+    }
+
+    pub fn status(&self) -> Vec<CollectorStatus> {
+        self.0.forwarder.status()
+    }
+
+    /// The `service.name` of a node with the settings of this one.
+    pub fn service_name_of(&self, node: &str, region: &str) -> String {
+        self.0.resource.service_name_of(node, region)
+    }
+
+    /// Returns the length of the message.
+    fn push(&self, to: Collectors<'_>, kind: SourceKind, app: Option<&str>, message: &Message) -> usize {
+        let queued = Queued::from(message);
+        self.0.forwarder.push(to, message.signal(), &Source { app: app.map(str::to_owned), kind }, &queued);
+        queued.encoded.len()
     }
 
     fn own_resource(&self) -> Resource {
-        let attributes = self.0.resource.iter().map(|(key, value)| pair(key, value.clone()));
+        let attributes = self.0.resource.attributes();
+        let attributes = attributes.iter().map(|(key, value)| pair(key, value.clone()));
         Resource { attributes: attributes.collect(), ..Resource::default() }
     }
 
@@ -131,9 +177,10 @@ impl Exporter {
     }
 
     /// Sends an event as a span and as a log record.
-    pub fn event(&self, event: &Event, app: Option<&AppLabel>) {
-        if event.kind != EventKind::ProxyError {
-            self.spans(vec![Span::of_event(event, app)]);
+    pub fn event(&self, to: Collectors<'_>, event: &Event, app: Option<&AppLabel>) {
+        let name = app.map(|app| app.name.as_str());
+        if event.kind != EventKind::ProxyError && self.takes(Signal::Traces) {
+            self.push(to, SourceKind::Node, name, &self.traces(vec![Span::of_event(event, app)]));
         }
         if !self.takes(Signal::Logs) {
             return;
@@ -145,27 +192,39 @@ impl Exporter {
             Some(_) | None => self.own_resource(),
         };
         let record = records::event_record(event, app, &self.0.environment.logs);
-        self.0.forwarder.push(&records::logs(resource, record), Origin::Node);
+        self.push(to, SourceKind::Node, name, &records::logs(resource, record));
     }
 
-    pub fn spans(&self, spans: Vec<Span>) {
+    /// Sends the spans of a request for `app` that was not sampled.
+    pub fn spans(&self, app: Option<&str>, spans: Vec<Span>) {
+        self.push(Collectors::All, SourceKind::Node, app, &self.traces(spans));
+    }
+
+    fn traces(&self, spans: Vec<Span>) -> Message {
         let Environment { traces, span_limits, .. } = &self.0.environment;
         let spans = spans.into_iter().map(|span| span.into_proto(traces, span_limits));
-        self.0.forwarder.push(&records::traces(self.own_resource(), spans.collect()), Origin::Node);
+        records::traces(self.own_resource(), spans.collect())
     }
 
     /// Sends a line that a Machine has written.
     pub(crate) fn line(&self, line: String, attributes: Attributes) {
         let text =
             |key| attributes.iter().find(|(known, _)| *known == key).map(|(_, value)| value.to_string());
-        let resource = self.app_resource(&text(attr::APP).unwrap_or_default(), text(attr::MACHINE));
+        let app = text(attr::APP).unwrap_or_default();
+        let resource = self.app_resource(&app, text(attr::MACHINE));
         let attributes = records::limited(attributes, &self.0.environment.logs);
-        self.forward(&records::logs(resource, records::record(line, clock::unix_us(), attributes)));
+        let message = records::logs(resource, records::record(line, clock::unix_us(), attributes));
+        self.push(Collectors::All, SourceKind::Output, Some(&app), &message);
     }
 
-    /// Sends a message of a Machine, and returns its length.
-    pub(crate) fn forward(&self, message: &Message) -> usize {
-        self.0.forwarder.push(message, Origin::Machine)
+    /// Counts a line beyond the rate of its Machine.
+    pub(crate) fn drop_line(&self) {
+        self.0.forwarder.count(Signal::Logs, Loss::Rate, 1);
+    }
+
+    /// Sends a message of an app's SDK, and returns its length.
+    pub(crate) fn forward(&self, app: &str, message: &Message) -> usize {
+        self.push(Collectors::All, SourceKind::Sdk, Some(app), message)
     }
 
     /// How often [`Self::send_metrics`] is due; `None` unless the environment asks for that.
@@ -176,19 +235,36 @@ impl Exporter {
     pub fn send_metrics(&self, families: &Families) {
         let period = Period { start_ns: self.0.started_us * 1_000, now_ns: skein_events::now_us() * 1_000 };
         for family in families.all() {
-            self.0.forwarder.push(&metrics::message(self.own_resource(), family, period), Origin::Node);
+            self.push(
+                Collectors::All,
+                SourceKind::Node,
+                None,
+                &metrics::message(self.own_resource(), family, period),
+            );
         }
     }
 
     /// The counters of what was lost.
     pub fn metrics(&self) -> Families {
-        self.0.losses.metrics()
+        self.0.forwarder.losses.metrics()
     }
 
-    /// Sends what is queued. Blocks for at most `timeout`.
-    pub fn flush(&self, timeout: Duration) {
-        if !self.0.forwarder.flush(clock::now() + timeout) {
-            tracing::warn!("the last events and log lines were not sent");
+    /// Sends what is queued without further delay. Blocks, and waits for collectors for at most `timeout`.
+    pub fn flush(&self, which: Collectors<'_>, timeout: Duration) {
+        let deadline = clock::now() + timeout;
+        if let Err(error) = self.0.processor.force_flush() {
+            tracing::debug!(%error, "the latest spans are not queued yet");
         }
+        self.0.forwarder.flush(which, deadline);
+    }
+
+    /// The last flush of a process, which no longer reaches the apps of the cluster. Logs what is lost.
+    pub fn finish(&self, timeout: Duration) {
+        let deadline = clock::now() + timeout;
+        if let Err(error) = self.0.processor.shutdown_with_timeout(timeout) {
+            tracing::warn!(%error, "the last spans were not sent");
+        }
+        self.0.forwarder.flush(Collectors::Outside, deadline);
+        self.0.forwarder.log_remainder();
     }
 }

@@ -14,6 +14,7 @@ pub(super) struct FailureLog {
     /// What is sent, in the plural.
     what: &'static str,
     state: Mutex<LastFailure>,
+    last_objection_ms: Mutex<Option<u64>>,
 }
 
 #[derive(Debug, Default)]
@@ -42,7 +43,7 @@ impl LastFailure {
 
 impl FailureLog {
     pub(super) fn new(collector: String, what: &'static str) -> Self {
-        Self { collector, what, state: Mutex::default() }
+        Self { collector, what, state: Mutex::default(), last_objection_ms: Mutex::default() }
     }
 
     fn is_due(&self, has_failed: bool) -> bool {
@@ -56,13 +57,23 @@ impl FailureLog {
         }
     }
 
+    /// Logs that the collector rejects or warns of the content of a batch, at most once in [`WARNING_INTERVAL_MS`].
+    pub(super) fn add_objection(&self, app: Option<&str>, rejected: usize, cause: &str) {
+        let now_ms = clock::monotonic_ms();
+        let mut last_ms = self.last_objection_ms.lock().unwrap_or_else(PoisonError::into_inner);
+        if last_ms.is_none_or(|last_ms| now_ms >= last_ms + WARNING_INTERVAL_MS) {
+            *last_ms = Some(now_ms);
+            tracing::warn!(collector = %self.collector, app, rejected, cause, "the collector objects to some {}", self.what);
+        }
+    }
+
     /// Logs the result of an export if it is due.
-    pub(super) fn add(&self, error: Option<String>) {
+    pub(super) fn add(&self, error: Option<&str>) {
         let is_due = self.is_due(error.is_some());
         match error {
             None if is_due => tracing::info!(collector = %self.collector, "{} can be sent again", self.what),
             Some(cause) if is_due => {
-                tracing::warn!(collector = %self.collector, %cause, "{} can't be sent and are lost", self.what);
+                tracing::warn!(collector = %self.collector, %cause, "{} can't be sent", self.what);
             }
             None | Some(_) => {}
         }
@@ -90,6 +101,30 @@ mod tests {
             (200_001, false, true),
         ] {
             assert_eq!(state.is_due(has_failed, ms), is_due, "at {ms} ms");
+        }
+    }
+
+    /// Returns the log lines of this thread during `work`.
+    fn logged(work: impl FnOnce()) -> String {
+        let log = tempfile::NamedTempFile::new().unwrap();
+        let lines = tracing_subscriber::fmt().with_ansi(false).with_writer(log.reopen().unwrap()).finish();
+        // While only one subscriber exists, another test's thread can disable a call site for all threads.
+        let _second = tracing::Dispatch::new(tracing::subscriber::NoSubscriber::new());
+        tracing::subscriber::with_default(lines, work);
+        std::fs::read_to_string(log.path()).unwrap()
+    }
+
+    #[test]
+    fn failure_and_objection_are_logged_once_with_their_causes() {
+        let log = FailureLog::new("http://collector".into(), "spans");
+        let lines = logged(|| {
+            for _ in 0..3 {
+                log.add(Some("Connection refused"));
+                log.add_objection(Some("shop"), 1, "too old");
+            }
+        });
+        for words in ["spans can't be sent", "Connection refused", "too old"] {
+            assert_eq!(lines.matches(words).count(), 1, "{lines}");
         }
     }
 }

@@ -3,88 +3,185 @@
 //! An exporter of OpenTelemetry's SDK has one resource, and chooses the ids of its spans. So it can't send what belongs
 //! to apps, or the spans of events. Each collector has a queue for each signal, so that one which is slow delays no other.
 
+mod outlet;
 mod queue;
+mod response;
 mod sender;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
 
-use bytes::Bytes;
+use arc_swap::ArcSwap;
+use skein_clock as clock;
+use skein_model::collector::{CollectorState, CollectorStatus};
 use skein_otlp::{Message, Signal};
 use tokio::runtime::Runtime;
 
-pub(crate) use self::queue::Origin;
-use self::queue::{Queue, Queued};
-use self::sender::{SendError, Sender};
+use self::outlet::{LastResult, Outlet, plural};
+pub(crate) use self::queue::{Queued, Source, SourceKind};
+use crate::collector::Collector;
 use crate::environment::Environment;
-use crate::failure_log::FailureLog;
 use crate::losses::{Loss, Losses};
+
+/// Some of the collectors of a process.
+#[derive(Debug, Clone, Copy)]
+pub enum Collectors<'a> {
+    All,
+    /// That of the cluster.
+    Shared,
+    /// Those that are apps of the cluster, and the others.
+    Inside,
+    Outside,
+    /// The one with this scheme, host and port.
+    At(&'a str),
+}
 
 #[derive(Debug)]
 pub(crate) struct Forwarder {
-    queues: Vec<(Signal, Arc<Queue>)>,
-    losses: Arc<Losses>,
+    own: Vec<Arc<Outlet>>,
+    shared: ArcSwap<Vec<Arc<Outlet>>>,
+    pub(crate) losses: Arc<Losses>,
+}
+
+impl From<&Message> for Queued {
+    fn from(message: &Message) -> Self {
+        Self { encoded: message.encode().into(), items: message.items(), since: clock::now() }
+    }
 }
 
 impl Forwarder {
-    pub(crate) fn start(environment: &Environment, runtime: &Runtime, losses: &Arc<Losses>) -> Self {
-        let _entered = runtime.enter();
-        let mut queues = Vec::new();
+    pub(crate) fn start(environment: &Environment, runtime: &Runtime) -> Self {
+        let losses = Arc::default();
+        let mut own = Vec::new();
         for signal in Signal::ALL {
             let settings = environment.of(signal);
             for collector in &settings.collectors {
-                let queue = Arc::new(Queue::new(settings));
-                let log = FailureLog::new(collector.origin(), plural(signal));
-                let sender = Sender::new(signal, collector, settings);
-                runtime.spawn(deliver(signal, Arc::clone(&queue), sender, log, Arc::clone(losses)));
-                queues.push((signal, queue));
+                own.push(Outlet::start(signal, collector.clone(), settings, runtime, &losses));
             }
         }
-        Self { queues, losses: Arc::clone(losses) }
+        Self { own, shared: ArcSwap::default(), losses }
     }
 
-    /// Queues a message for each collector of its signal, and returns its length. Never waits.
-    pub(crate) fn push(&self, message: &Message, origin: Origin) -> usize {
-        let queued = Queued { encoded: Bytes::from(message.encode()), items: message.items() };
-        for (signal, queue) in self.queues.iter().filter(|(signal, _)| *signal == message.signal()) {
-            if !queue.push(queued.clone(), origin) {
-                self.losses.add(*signal, Loss::Queue, queued.items);
-            }
+    /// Replaces the collector of the cluster. The new one gets what has waited for the old one.
+    pub(crate) fn set_shared(
+        &self,
+        collector: Option<&Collector>,
+        environment: &Environment,
+        runtime: &Runtime,
+    ) {
+        let signals = Signal::ALL.into_iter().filter(|signal| environment.of(*signal).is_enabled);
+        let start = |signal| {
+            Some(Outlet::start(
+                signal,
+                collector?.for_signal(signal),
+                environment.of(signal),
+                runtime,
+                &self.losses,
+            ))
+        };
+        let new: Arc<Vec<_>> = Arc::new(signals.filter_map(start).collect());
+        for old in self.shared.swap(Arc::clone(&new)).iter() {
+            old.close(new.iter().find(|new| new.signal == old.signal).cloned());
         }
-        queued.encoded.len()
     }
 
-    /// Sends what is queued without further delay. Blocks, and returns whether that was done in time.
-    pub(crate) fn flush(&self, deadline: Instant) -> bool {
-        self.queues.iter().for_each(|(_, queue)| queue.hurry());
-        self.queues.iter().all(|(_, queue)| queue.wait_until_sent(deadline))
+    /// A collector that both the cluster and the node's settings name counts as the cluster's.
+    fn outlets(&self, which: Collectors<'_>) -> Vec<Arc<Outlet>> {
+        let shared = self.shared.load();
+        let is_shared =
+            |outlet: &Outlet| shared.iter().any(|shared| shared.collector.url == outlet.collector.url);
+        let all = self.own.iter().filter(|own| !is_shared(own)).chain(shared.iter());
+        let chosen = all.filter(|outlet| match which {
+            Collectors::All => true,
+            Collectors::Shared => is_shared(outlet),
+            Collectors::Inside => outlet.collector.app.is_some(),
+            Collectors::Outside => outlet.collector.app.is_none(),
+            Collectors::At(origin) => outlet.collector.origin() == origin,
+        });
+        chosen.cloned().collect()
+    }
+
+    pub(crate) fn takes(&self, signal: Signal) -> bool {
+        self.own.iter().chain(self.shared.load().iter()).any(|outlet| outlet.signal == signal)
+    }
+
+    pub(crate) fn has(&self, which: Collectors<'_>) -> bool {
+        !self.outlets(which).is_empty()
+    }
+
+    /// Never waits.
+    pub(crate) fn push(&self, to: Collectors<'_>, signal: Signal, source: &Source, message: &Queued) {
+        for outlet in self.outlets(to).iter().filter(|outlet| outlet.signal == signal) {
+            outlet.push(source, message.clone());
+        }
+    }
+
+    /// Counts items that have reached no queue.
+    pub(crate) fn count(&self, signal: Signal, loss: Loss, items: usize) {
+        for outlet in self.outlets(Collectors::All).iter().filter(|outlet| outlet.signal == signal) {
+            outlet.count(loss, items);
+        }
+    }
+
+    /// Gives what is queued an attempt without further delay. Blocks.
+    pub(crate) fn flush(&self, which: Collectors<'_>, deadline: Instant) {
+        let outlets = self.outlets(which);
+        let now = clock::now();
+        outlets.iter().for_each(|outlet| outlet.begin_flush(now));
+        outlets.iter().for_each(|outlet| outlet.wait_until_flushed(now, deadline));
+    }
+
+    pub(crate) fn log_remainder(&self) {
+        self.outlets(Collectors::All).iter().for_each(|outlet| outlet.log_remainder());
+    }
+
+    pub(crate) fn status(&self) -> Vec<CollectorStatus> {
+        let mut by_collector: BTreeMap<(bool, String), Vec<Arc<Outlet>>> = BTreeMap::new();
+        for outlet in self.outlets(Collectors::All) {
+            let is_shared = !self.own.iter().any(|own| Arc::ptr_eq(own, &outlet));
+            by_collector.entry((is_shared, outlet.collector.origin())).or_default().push(outlet);
+        }
+        let collectors = by_collector.into_iter();
+        collectors
+            .map(|((is_shared, origin), outlets)| CollectorStatus {
+                origin,
+                is_shared,
+                state: state(&outlets),
+            })
+            .collect()
     }
 }
 
-fn plural(signal: Signal) -> &'static str {
-    match signal {
-        Signal::Traces => "spans of apps and events",
-        Signal::Logs => "log lines",
-        Signal::Metrics => "metrics",
-    }
-}
-
-/// A failure concerns only its batch: the next one is sent in the same way.
-async fn deliver(signal: Signal, queue: Arc<Queue>, sender: Sender, log: FailureLog, losses: Arc<Losses>) {
-    loop {
-        let Queued { encoded, items } = queue.next_batch().await;
-        match sender.send(encoded).await {
-            Ok(()) => log.add(None),
-            Err(SendError::Unsupported) => {
-                losses.add(signal, Loss::Unsupported, items);
-                log.add_unsupported();
+/// A collector need not take every signal. One that takes neither spans nor anything else has a wrong address.
+fn state(outlets: &[Arc<Outlet>]) -> CollectorState {
+    let mut has_accepted = false;
+    let mut is_pending = false;
+    let mut lacks_traces = false;
+    for outlet in outlets {
+        let is_idle = outlet.is_idle();
+        let last_result = outlet.last_result().clone();
+        match last_result {
+            Some(LastResult::Failed(cause)) => {
+                return CollectorState::Failing {
+                    cause: format!("{} can't be sent: {cause}", plural(outlet.signal)),
+                };
             }
-            Err(error) => {
-                losses.add(signal, Loss::Collector, items);
-                log.add(Some(error.to_string()));
-            }
+            Some(LastResult::Accepted) => has_accepted = true,
+            Some(LastResult::Unsupported) => lacks_traces |= outlet.signal == Signal::Traces,
+            None => is_pending |= !is_idle,
         }
-        queue.on_sent();
+    }
+    if has_accepted {
+        CollectorState::Receiving
+    } else if is_pending {
+        CollectorState::Pending
+    } else if lacks_traces {
+        CollectorState::Failing {
+            cause: "it does not know the paths of OTLP; check its port and its path".into(),
+        }
+    } else {
+        CollectorState::Unused
     }
 }
 

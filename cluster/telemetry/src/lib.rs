@@ -4,18 +4,17 @@
 //! collectors. The proxy creates such spans only for sampled requests, so other requests have no tracing overhead.
 //! Events, the output of Machines and the telemetry of apps go to the same collectors, through an [`Exporter`].
 
-use std::collections::BTreeMap;
 use std::io::IsTerminal as _;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use anyhow::Context as _;
 use opentelemetry::trace::TracerProvider as _;
-use opentelemetry_sdk::trace::SdkTracerProvider;
 use serde::{Deserialize, Serialize};
-use skein_model::attr::{self, SPAN_TARGET};
+use skein_model::attr::{DROPPED_LINE_TARGET, SPAN_TARGET, UNLOGGED_LINE_TARGET};
 pub use skein_otlp::Signal;
-use tracing_subscriber::filter::{EnvFilter, FilterExt as _, Targets};
+use tracing_subscriber::filter::{EnvFilter, FilterExt as _, LevelFilter, Targets, filter_fn};
 use tracing_subscriber::fmt::writer::BoxMakeWriter;
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::registry::LookupSpan;
@@ -36,21 +35,23 @@ mod machine_logs;
 mod metrics;
 mod receiver;
 mod records;
+mod resource;
 mod span_export;
 mod tracer;
 
 use collector::Collector;
-pub use collector::collector_url;
+pub use collector::{AppConnector, CollectorApp, SharedCollector, collector_url};
 use environment::Environment;
 pub use environment::sampling_of_environment;
 pub use exporter::Exporter;
+pub use forward::Collectors;
 use line_limit::LineLimit;
 use log_queue::LogQueue;
 use machine_logs::MachineLogs;
 pub use receiver::{MACHINE_HEADER, Receiver, Sender, Senders};
 pub use records::{Span, SpanKind};
 
-/// How long the shutdown of a node waits for the last spans, and again for the last log lines.
+/// How long the shutdown of a node waits for its collectors, and again for standard error.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The target of the lines about requests.
@@ -97,8 +98,7 @@ pub struct TelemetryConfig {
 /// Owns the exporter. [`Telemetry::shutdown`] sends the remaining spans, and dropping it writes the remaining log lines.
 #[derive(Debug)]
 pub struct Telemetry {
-    exporter: Option<Exporter>,
-    tracer: Option<SdkTracerProvider>,
+    exporter: Exporter,
     log: Arc<LogQueue>,
 }
 
@@ -121,32 +121,27 @@ pub fn init(config: &TelemetryConfig) -> anyhow::Result<Telemetry> {
     let logs = logs(config, Arc::clone(&log), limit)?;
     let mut environment = environment(&config.otlp)?;
     if !config.otlp_logs {
+        environment.logs.is_enabled = false;
         environment.logs.collectors.clear();
     }
     let warnings = std::mem::take(&mut environment.warnings);
-    let exporter = start_exporter(environment, &config.node, Some(&config.region))?;
-    let exporter_of = |signal| exporter.as_ref().filter(|exporter| exporter.takes(signal));
-    let tracer = exporter_of(Signal::Traces).map(tracer::provider).transpose()?;
-    let of_machines = Targets::new().with_target(machine_logs::TARGET, tracing::Level::INFO);
-    let output =
-        exporter_of(Signal::Logs).map(|exporter| MachineLogs(exporter.clone()).with_filter(of_machines));
+    let exporter = Exporter::start(environment, &config.node, Some(&config.region))?;
     tracing_subscriber::registry()
         .with(logs)
-        .with(tracer.as_ref().map(spans))
-        .with(output)
+        .with(spans(&exporter)?)
+        .with(output(exporter.clone()))
         .try_init()
         .context("install the subscriber")?;
     warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
-    Ok(Telemetry { exporter, tracer, log })
+    Ok(Telemetry { exporter, log })
 }
 
-/// Starts the export of a process that is no node, to these collectors and that of the environment. `None` if there is
-/// none.
+/// Starts the export of a process that is no node, to these collectors and that of the environment.
 ///
 /// # Errors
 /// When the address of a collector is not valid, or no thread can be started.
-pub fn exporter(instance: &str, otlp: &[String]) -> anyhow::Result<Option<Exporter>> {
-    start_exporter(environment(otlp)?, instance, None)
+pub fn exporter(instance: &str, otlp: &[String]) -> anyhow::Result<Exporter> {
+    Exporter::start(environment(otlp)?, instance, None)
 }
 
 /// Reads a filter. A directive that begins with one of [`RELEASED_PATHS`] also applies to the present path.
@@ -189,9 +184,9 @@ where
         filter = filter.add_directive(format!("{ACCESS_TARGET}=debug").parse()?);
     }
     // Exported spans are left out of the log: they would repeat the access log.
-    let no_spans = Targets::new()
-        .with_default(tracing::Level::TRACE)
-        .with_target(SPAN_TARGET, tracing::level_filters::LevelFilter::OFF);
+    let no_spans = Targets::new().with_default(tracing::Level::TRACE).with_targets(
+        [SPAN_TARGET, UNLOGGED_LINE_TARGET, DROPPED_LINE_TARGET].map(|target| (target, LevelFilter::OFF)),
+    );
     let writer = if journal::is_connected() {
         BoxMakeWriter::new(journal::Journal(queue))
     } else {
@@ -207,34 +202,32 @@ where
     Ok(lines.with_filter(filter.and(no_spans).and(limit)))
 }
 
-/// The layer that exports spans with the target [`SPAN_TARGET`], and no others.
-fn spans<S>(provider: &SdkTracerProvider) -> impl Layer<S> + use<S>
+/// The layer that exports spans with the target [`SPAN_TARGET`], and no others. Each call site remembers the result of
+/// the filter until the collectors change.
+fn spans<S>(exporter: &Exporter) -> anyhow::Result<impl Layer<S> + use<S>>
 where
     S: tracing::Subscriber + for<'a> LookupSpan<'a>,
 {
-    tracing_opentelemetry::layer()
-        .with_tracer(provider.tracer("skein"))
+    let takes_spans = exporter.takes_spans();
+    let filter = filter_fn(move |site| site.target() == SPAN_TARGET && takes_spans.load(Ordering::Relaxed));
+    Ok(tracing_opentelemetry::layer()
+        .with_tracer(exporter.tracer()?.tracer("skein"))
         .with_location(false)
         .with_threads(false)
         .with_target(false)
         .with_tracked_inactivity(false)
-        .with_filter(Targets::new().with_target(SPAN_TARGET, tracing::Level::TRACE))
+        .with_filter(filter.with_max_level_hint(LevelFilter::INFO)))
 }
 
-/// The resource has the attributes of the environment and of the process. Those of the process take precedence, except
-/// for the service name.
-fn start_exporter(
-    environment: Environment,
-    instance: &str,
-    region: Option<&str>,
-) -> anyhow::Result<Option<Exporter>> {
-    let mut resource = BTreeMap::from([(attr::SERVICE_NAME, "skein")]);
-    resource.extend(environment.resource.iter().map(|(key, value)| (key.as_str(), value.as_str())));
-    resource
-        .extend([(attr::SERVICE_VERSION, env!("CARGO_PKG_VERSION")), (attr::SERVICE_INSTANCE_ID, instance)]);
-    resource.extend(region.map(|region| (attr::CLOUD_REGION, region)));
-    let resource = resource.into_iter().map(|(key, value)| (key.to_owned(), value.to_owned())).collect();
-    Exporter::start(environment, resource)
+/// The layer that exports the output of Machines.
+fn output<S>(exporter: Exporter) -> impl Layer<S> + use<S>
+where
+    S: tracing::Subscriber + for<'a> LookupSpan<'a>,
+{
+    let layer = MachineLogs(exporter.clone());
+    let targets = [machine_logs::TARGET, UNLOGGED_LINE_TARGET, DROPPED_LINE_TARGET];
+    let filter = filter_fn(move |site| targets.contains(&site.target()) && exporter.takes(Signal::Logs));
+    layer.with_filter(filter.with_max_level_hint(LevelFilter::INFO))
 }
 
 /// Reads the variables of this process, and adds the configured collectors.
@@ -246,24 +239,18 @@ fn environment(otlp: &[String]) -> anyhow::Result<Environment> {
 }
 
 impl Telemetry {
-    /// `None` if the node has no collector.
-    pub fn exporter(&self) -> Option<&Exporter> {
-        self.exporter.as_ref()
+    pub fn exporter(&self) -> &Exporter {
+        &self.exporter
     }
 
-    /// Sends the remaining spans of the proxy and then everything else, for at most two seconds each.
+    /// Sends what is left, for at most two seconds.
     pub fn shutdown(self) {
         self.shutdown_within(FLUSH_TIMEOUT);
     }
 
     /// For a process whose end others wait for.
     pub fn shutdown_within(self, timeout: Duration) {
-        if let Some(Err(error)) = self.tracer.as_ref().map(|tracer| tracer.shutdown_with_timeout(timeout)) {
-            tracing::warn!(%error, "the last spans were not sent");
-        }
-        if let Some(exporter) = &self.exporter {
-            exporter.flush(timeout);
-        }
+        self.exporter.finish(timeout);
     }
 }
 

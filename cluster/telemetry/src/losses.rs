@@ -9,10 +9,12 @@ use skein_otlp::Signal;
 pub(crate) enum Loss {
     /// Too much was waiting for the collector.
     Queue,
-    /// The collector was unreachable, too slow, or has refused it.
+    /// The collector has refused it, or was removed.
     Collector,
     /// The collector does not take the signal.
     Unsupported,
+    /// A Machine has written more lines in a second than are exported.
+    Rate,
 }
 
 #[derive(Debug, Default)]
@@ -20,7 +22,9 @@ pub(crate) struct Losses(Table<(Signal, Loss), AtomicU64>);
 
 impl Losses {
     pub(crate) fn add(&self, signal: Signal, loss: Loss, items: usize) {
-        self.0.of(&(signal, loss)).fetch_add(items as u64, Ordering::Relaxed);
+        if items > 0 {
+            self.0.of(&(signal, loss)).fetch_add(items as u64, Ordering::Relaxed);
+        }
     }
 
     pub(crate) fn metrics(&self) -> Families {
@@ -30,6 +34,7 @@ impl Losses {
                 Loss::Queue => "queue",
                 Loss::Collector => "collector",
                 Loss::Unsupported => "unsupported",
+                Loss::Rate => "rate",
             };
             let labels = vec![("signal", signal.as_str().to_owned()), ("reason", reason.to_owned())];
             (labels, count.load(Ordering::Relaxed))

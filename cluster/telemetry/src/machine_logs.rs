@@ -19,6 +19,9 @@ pub(super) struct MachineLogs(pub(super) Exporter);
 
 impl<S: tracing::Subscriber> Layer<S> for MachineLogs {
     fn on_event(&self, event: &tracing::Event<'_>, _: Context<'_, S>) {
+        if event.metadata().target() == attr::DROPPED_LINE_TARGET {
+            return self.0.drop_line();
+        }
         let mut line = Line::default();
         event.record(&mut line);
         self.0.line(line.text, line.attributes);

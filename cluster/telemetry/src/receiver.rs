@@ -28,6 +28,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use self::account::Account;
 pub use self::stamp::Sender;
 use crate::exporter::Exporter;
+use crate::forward::Collectors;
 
 /// The header with which a Machine without a network of its own proves who it is.
 pub const MACHINE_HEADER: &str = "skein-machine";
@@ -48,7 +49,7 @@ pub trait Senders: std::fmt::Debug + Send + Sync {
     fn sender(&self, machine: MachineId) -> Option<Sender>;
     /// The Machine to which a value of [`MACHINE_HEADER`] belongs.
     fn check_secret(&self, secret: &str) -> Option<MachineId>;
-    /// Whether an app of another organization has this name.
+    /// Whether a node, or an app of another organization, has this name as a service.
     fn is_foreign_name(&self, sender: &Sender, name: &str) -> bool;
 }
 
@@ -68,12 +69,15 @@ impl Receiver {
     }
 
     /// Serves HTTP and gRPC on a connection of `machine`, or else of whichever Machine each request names. Returns
-    /// `false` if there are too many connections.
+    /// `false` if there are too many connections, or the node has no collector.
     pub fn serve(
         &self,
         stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
         machine: Option<MachineId>,
     ) -> bool {
+        if !self.exporter.has(Collectors::All) {
+            return false;
+        }
         let Some(permit) = self.admit_connection(machine) else { return false };
         let this = self.clone();
         let service = service_fn(move |request| {
@@ -156,7 +160,7 @@ impl Receiver {
         // An SDK sends all signals by default, and would fill the app's log with errors about one that is turned off.
         if message.items() > 0 && self.exporter.takes(message.signal()) {
             stamp::apply(&mut message, sender, &|name| self.senders.is_foreign_name(sender, name));
-            *cost = self.exporter.forward(&message).max(*cost);
+            *cost = self.exporter.forward(sender.app.name.as_str(), &message).max(*cost);
         }
         Ok(())
     }

@@ -1,78 +1,74 @@
-//! Runs the exporter of `opentelemetry-otlp` for the spans of the proxy, each batch with a deadline, and logs its failures.
+//! Runs the exporter of `opentelemetry-otlp` for the spans of the proxy.
 //!
-//! A failure concerns only its batch: the next one is sent in the same way.
+//! Its HTTP client is the queues of the collectors. Its own transports drop a batch after a few attempts, and do not
+//! tell what a collector has rejected.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
-use opentelemetry::Value;
-use opentelemetry_otlp::{self as otlp, ExporterBuildError};
+use async_trait::async_trait;
+use bytes::Bytes;
+use http::{Request, Response};
+use opentelemetry::{KeyValue, Value};
+use opentelemetry_http::{HttpClient, HttpError};
+use opentelemetry_otlp::{
+    self as otlp, ExporterBuildError, Protocol, WithExportConfig as _, WithHttpConfig as _,
+};
 use opentelemetry_sdk::Resource;
-use opentelemetry_sdk::error::{OTelSdkError, OTelSdkResult};
+use opentelemetry_sdk::error::OTelSdkResult;
 use opentelemetry_sdk::trace::{SpanData, SpanExporter};
+use skein_clock as clock;
+use skein_model::attr;
 use skein_otlp::Signal;
-use tokio::runtime::Runtime;
+use tokio::sync::Mutex;
 
-use super::collector::{Collector, Transport};
-use super::connection::Connection;
-use super::environment::{SignalSettings, shortened};
-use super::failure_log::FailureLog;
-use super::losses::{Loss, Losses};
+use crate::environment::shortened;
+use crate::forward::{Collectors, Forwarder, Queued, Source, SourceKind};
+use crate::losses::Loss;
+use crate::resource::OwnResource;
 
-/// The way to one collector.
-#[derive(Debug)]
-struct Delivery {
-    connection: Connection,
-    /// The SDK exports on a thread without a runtime.
-    runtime: Arc<Runtime>,
-    log: FailureLog,
+tokio::task_local! {
+    /// The source and the number of the spans that are being exported.
+    static BATCH: (Source, usize);
 }
 
-impl Delivery {
-    fn new(collector: &Collector, signal: &SignalSettings, runtime: &Arc<Runtime>) -> Self {
-        let timeout = Duration::min(collector.timeout, signal.export_timeout);
-        Self {
-            connection: Connection::new(Collector { timeout, ..collector.clone() }, signal.uses_gzip),
-            runtime: Arc::clone(runtime),
-            log: FailureLog::new(collector.origin(), "spans"),
-        }
-    }
+#[derive(Debug)]
+struct QueueClient(Arc<Forwarder>);
 
-    /// Blocks until the export has ended. The exporter itself checks its timeout only between attempts.
-    fn run(&self, export: impl Future<Output = OTelSdkResult>) -> OTelSdkResult {
-        let timeout = self.connection.collector.timeout;
-        let result = self.runtime.block_on(async { tokio::time::timeout(timeout, export).await });
-        let result = result.unwrap_or(Err(OTelSdkError::Timeout(timeout)));
-        match self.connection.take_network_error() {
-            Some(cause) => Err(OTelSdkError::InternalFailure(cause)),
-            None => result,
-        }
+#[async_trait]
+impl HttpClient for QueueClient {
+    async fn send_bytes(&self, request: Request<Bytes>) -> Result<Response<Bytes>, HttpError> {
+        BATCH.try_with(|(source, items)| {
+            let message = Queued { encoded: request.into_body(), items: *items, since: clock::now() };
+            self.0.push(Collectors::All, Signal::Traces, source, &message);
+        })?;
+        Ok(Response::default())
     }
 }
 
 #[derive(Debug)]
 pub(super) struct Spans {
-    exporter: otlp::SpanExporter,
-    delivery: Delivery,
+    exporter: Mutex<otlp::SpanExporter>,
+    forwarder: Arc<Forwarder>,
+    resource: Arc<OwnResource>,
     max_value_length: usize,
-    losses: Arc<Losses>,
+    /// The spans that wait in the SDK's processor.
+    pub(super) waiting: Arc<AtomicUsize>,
 }
 
 impl Spans {
     pub(super) fn new(
-        collector: &Collector,
-        signal: &SignalSettings,
-        runtime: &Arc<Runtime>,
-        losses: Arc<Losses>,
+        forwarder: Arc<Forwarder>,
+        resource: Arc<OwnResource>,
+        max_value_length: usize,
     ) -> Result<Self, ExporterBuildError> {
-        let _entered = runtime.enter();
-        let delivery = Delivery::new(collector, signal, runtime);
-        let builder = otlp::SpanExporter::builder();
-        let exporter = match collector.transport {
-            Transport::Grpc => delivery.connection.grpc(builder.with_tonic()).build()?,
-            Transport::Http | Transport::HttpJson => delivery.connection.http(builder.with_http()).build()?,
-        };
-        Ok(Self { exporter, delivery, max_value_length: signal.max_value_length, losses })
+        let builder =
+            otlp::SpanExporter::builder().with_http().with_http_client(QueueClient(Arc::clone(&forwarder)));
+        // Without these, the exporter would read the variables of one collector.
+        let exporter =
+            builder.with_endpoint("http://queue.invalid").with_protocol(Protocol::HttpBinary).build()?;
+        Ok(Self { exporter: exporter.into(), forwarder, resource, max_value_length, waiting: Arc::default() })
     }
 
     /// The SDK has no limit for the length of values.
@@ -89,21 +85,32 @@ impl Spans {
 }
 
 impl SpanExporter for Spans {
-    async fn export(&self, mut spans: Vec<SpanData>) -> OTelSdkResult {
-        spans.iter_mut().for_each(|span| self.shorten_values(span));
-        let count = spans.len();
-        let result = self.delivery.run(self.exporter.export(spans));
-        if result.is_err() {
-            self.losses.add(Signal::Traces, Loss::Collector, count);
+    async fn export(&self, spans: Vec<SpanData>) -> OTelSdkResult {
+        self.waiting.fetch_sub(spans.len(), Ordering::Relaxed);
+        let mut by_app: BTreeMap<Option<String>, Vec<SpanData>> = BTreeMap::new();
+        for mut span in spans {
+            let app = span
+                .attributes
+                .iter()
+                .find(|pair| pair.key.as_str() == attr::APP)
+                .map(|pair| pair.value.to_string());
+            self.shorten_values(&mut span);
+            by_app.entry(app).or_default().push(span);
         }
-        self.delivery.log.add(result.as_ref().err().map(ToString::to_string));
-        result
-    }
-
-    fn set_resource(&mut self, resource: &Resource) {
-        self.exporter.set_resource(resource);
+        let mut exporter = self.exporter.lock().await;
+        // The operator can change the service name at any time.
+        let attributes = self.resource.attributes();
+        let attributes = attributes.iter().map(|(key, value)| KeyValue::new(key.clone(), value.clone()));
+        exporter.set_resource(&Resource::builder_empty().with_attributes(attributes).build());
+        for (app, spans) in by_app {
+            let count = spans.len();
+            if let Err(error) =
+                BATCH.scope((Source { app, kind: SourceKind::Proxy }, count), exporter.export(spans)).await
+            {
+                self.forwarder.count(Signal::Traces, Loss::Queue, count);
+                tracing::warn!(%error, "spans can't be encoded");
+            }
+        }
+        Ok(())
     }
 }
-
-#[cfg(test)]
-mod tests;

@@ -46,7 +46,11 @@ fn acceptance(request: &Parts) -> Response {
     if request.headers["content-type"] != "application/grpc" {
         return ().into_response();
     }
+    grpc_success(&[])
+}
+
+pub(crate) fn grpc_success(message: &[u8]) -> Response {
     let (head, ()) = tonic::Status::ok("").into_http().into_parts();
-    let empty_message = Full::new(Bytes::from_static(&[0; 5]));
-    Response::new(Body::new(empty_message.with_trailers(async { Some(Ok(head.headers)) })))
+    let framed = [&[0][..], &(message.len() as u32).to_be_bytes(), message].concat();
+    Response::new(Body::new(Full::new(Bytes::from(framed)).with_trailers(async { Some(Ok(head.headers)) })))
 }

@@ -1,4 +1,5 @@
 use serde_json::Value;
+use skein_model::attr;
 use skein_model::event::EventKind;
 use skein_testbed::{Collector, Store, StoreLimits};
 
@@ -18,15 +19,12 @@ fn config(log: &str) -> TelemetryConfig {
     }
 }
 
-fn start(environment: &Environment) -> (Exporter, SdkTracerProvider) {
-    let exporter = start_exporter(environment.clone(), "iad-1", Some("iad")).unwrap().unwrap();
-    let tracer = tracer::provider(&exporter).unwrap();
-    (exporter, tracer)
+fn start(environment: &Environment) -> Exporter {
+    Exporter::start(environment.clone(), "iad-1", Some("iad")).unwrap()
 }
 
-fn stop(exporter: Exporter, tracer: SdkTracerProvider) {
-    Telemetry { exporter: Some(exporter), tracer: Some(tracer), log: Arc::default() }
-        .shutdown_within(Duration::from_secs(60));
+fn stop(exporter: &Exporter) {
+    exporter.finish(Duration::from_secs(60));
 }
 
 #[test]
@@ -39,17 +37,17 @@ fn error_about_an_invalid_filter_shows_the_filter() {
 fn spans_that_are_neither_logged_nor_exported_are_disabled() {
     let config = config("info");
     let collector = TestCollector::start([]);
-    let (exporter, tracer) = start(&environment(&[&collector.url], &[]));
+    let exporter = start(&environment(&[&collector.url], &[]));
     let subscriber = tracing_subscriber::registry()
         .with(logs(&config, Arc::default(), line_limit(&config)).unwrap())
-        .with(spans(&tracer));
+        .with(spans(&exporter).unwrap());
     tracing::subscriber::with_default(subscriber, || {
         assert!(tracing::trace_span!(target: "quinn_proto::connection", "recv").is_disabled());
         assert!(tracing::debug_span!(target: "skein::node", "fold").is_disabled());
         assert!(!tracing::info_span!(target: "skein::node", "start").is_disabled());
-        assert!(!tracing::trace_span!(target: "skein::trace", "GET").is_disabled());
+        assert!(!tracing::info_span!(target: "skein::trace", "GET").is_disabled());
+        stop(&exporter);
     });
-    stop(exporter, tracer);
 }
 
 #[test]
@@ -94,8 +92,9 @@ async fn export(endpoints: Vec<String>) {
 
 /// Exports a line of a Machine, and two of three spans.
 fn export_with(environment: &Environment) {
-    let (exporter, tracer) = start(environment);
-    let subscriber = tracing_subscriber::registry().with(spans(&tracer)).with(MachineLogs(exporter.clone()));
+    let exporter = start(environment);
+    let subscriber =
+        tracing_subscriber::registry().with(spans(&exporter).unwrap()).with(output(exporter.clone()));
     tracing::subscriber::with_default(subscriber, || {
         let request = tracing::info_span!(
             target: "skein::trace", "GET", otel.kind = "server",
@@ -107,9 +106,10 @@ fn export_with(environment: &Environment) {
                     .in_scope(|| {});
             });
         });
+        drop(request);
         tracing::info!(target: "machine", app = %"shop", machine = %"3d8d", region = %"iad", stream = "stderr", "a \"line\"");
+        stop(&exporter);
     });
-    stop(exporter, tracer);
 }
 
 fn assert_received(store: &Store) {
@@ -243,13 +243,13 @@ fn event_is_a_span_with_its_links_and_a_log_record_of_that_span() {
         ("OTEL_EXPORTER_OTLP_ENDPOINT", collector.url.as_str()),
         ("OTEL_EXPORTER_OTLP_PROTOCOL", "http/json"),
     ];
-    let (exporter, tracer) = start(&environment(&[], &variables));
+    let exporter = start(&environment(&[], &variables));
     let cause = skein_events::event(EventKind::FaultInjection, "kill lhr-1");
     let mut event = skein_events::event(EventKind::Backup, "a backup has failed").with_error(Some("no room"));
     event.links.push(cause.link());
 
-    exporter.event(&event, None);
-    stop(exporter, tracer);
+    exporter.event(Collectors::All, &event, None);
+    stop(&exporter);
 
     let sent = |path| -> Value {
         serde_json::from_slice(
@@ -267,4 +267,24 @@ fn event_is_a_span_with_its_links_and_a_log_record_of_that_span() {
     let record = &sent("/v1/logs")["resourceLogs"][0]["scopeLogs"][0]["logRecords"][0];
     assert_eq!(record["body"]["stringValue"], "a backup has failed: no room");
     assert_eq!((&record["traceId"], &record["spanId"]), (&span["traceId"], &span["spanId"]));
+}
+
+#[test]
+fn span_of_the_proxy_arrives_or_is_counted() {
+    let collector = TestCollector::start([]);
+    let url = format!("{}/v1/traces", collector.url);
+    let exporter = start(&environment(&[&url], &[("OTEL_BSP_MAX_QUEUE_SIZE", "2")]));
+    tracing::subscriber::with_default(tracing_subscriber::registry().with(spans(&exporter).unwrap()), || {
+        (0..1_000).for_each(|_| drop(tracing::info_span!(target: "skein::trace", "GET")));
+        stop(&exporter);
+    });
+    let items = |request: &http::Request<bytes::Bytes>| {
+        skein_otlp::Message::decode(Signal::Traces, request.body()).unwrap().items()
+    };
+    let arrived: usize = collector.requests().iter().map(items).sum();
+    let counters = exporter.metrics().text();
+    assert!(
+        counters.ends_with(&format!("reason=\"queue\"}} {}\n", 1_000 - arrived)),
+        "{arrived}: {counters}"
+    );
 }

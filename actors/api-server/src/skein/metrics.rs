@@ -28,7 +28,7 @@ pub(super) async fn metrics(State(state): State<ApiState>) -> Response {
 
 /// The task that sends the node's metrics to its collectors, if the environment asks for that.
 pub(crate) fn export_task(node: &NodeHandle) -> Option<(&'static str, ApiTask)> {
-    let exporter = node.events.exporter()?.clone();
+    let exporter = node.events.exporter().clone();
     let interval = exporter.metrics_interval()?;
     let node = node.clone();
     let task = move || -> skein_cluster::BoxFuture<'static, ()> {
@@ -63,7 +63,7 @@ async fn collect(node: &NodeHandle) -> Families {
         policies::metrics(node.packet_router.denied(), &node.cluster_store.state()),
         node.links.metrics(),
         node.events.metrics(),
-        node.receiver.as_ref().map(|receiver| receiver.metrics()).unwrap_or_default(),
+        node.receiver.metrics(),
         restarts,
         families,
     ];

@@ -2,7 +2,7 @@
 //! proxy's errors for the app. The causes may be known only to other nodes, and no request waits for them.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use skein_clock as clock;
 use skein_cluster::metrics::Table;
@@ -51,7 +51,7 @@ pub struct FollowUps(Arc<FollowUpQueue>);
 #[derive(Debug)]
 struct FollowUpQueue {
     requests: mpsc::Sender<EndedRequest>,
-    exports_spans: bool,
+    exports_spans: Arc<AtomicBool>,
     per_app: Table<AppName, RateLimit>,
     per_edge: RateLimit,
     /// Until when an injected fault was active, in microseconds since 1970.
@@ -60,7 +60,7 @@ struct FollowUpQueue {
 }
 
 impl FollowUps {
-    pub fn new(exports_spans: bool) -> (Self, mpsc::Receiver<EndedRequest>) {
+    pub fn new(exports_spans: Arc<AtomicBool>) -> (Self, mpsc::Receiver<EndedRequest>) {
         let (requests, receiver) = mpsc::channel(QUEUE_LENGTH);
         let queue = FollowUpQueue {
             requests,
@@ -115,7 +115,7 @@ impl FollowUps {
                 let parent = trace.client_span();
                 let mut id = skein_events::new_id();
                 id.trace_id = parent.map_or(id.trace_id, |parent| parent.trace_id);
-                record.trace_id = queue.exports_spans.then_some(id.trace_id);
+                record.trace_id = queue.exports_spans.load(Ordering::Relaxed).then_some(id.trace_id);
                 Recording::Late { id, parent: parent.map(|parent| parent.span_id) }
             }
         };
@@ -148,7 +148,7 @@ mod tests {
 
     #[test]
     fn failures_of_one_app_are_limited_and_leave_room_for_another() {
-        let (follow_ups, passed_on) = FollowUps::new(true);
+        let (follow_ups, passed_on) = FollowUps::new(Arc::new(true.into()));
         let gets_trace = |mut record: RequestRecord| {
             follow_ups.offer(TraceKind::Request, &mut record, &Trace::Untraced(None));
             record.trace_id.is_some()

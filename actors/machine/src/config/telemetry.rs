@@ -12,6 +12,8 @@ const RESOURCE: &str = "OTEL_RESOURCE_ATTRIBUTES";
 /// The node's receiver for the telemetry of Machines.
 #[derive(Clone)]
 pub struct TelemetryReceiver {
+    /// Whether the node has a collector now. Otherwise a Machine that starts gets no variables.
+    pub has_collector: Arc<dyn Fn() -> bool + Send + Sync>,
     /// The address for Machines without a network of their own.
     pub loopback: SocketAddr,
     /// The header, as `name=value`, with which such a Machine proves who it is.
@@ -103,6 +105,7 @@ mod tests {
     /// The variables of a Machine whose app has set `own`, without the prefix `OTEL_`.
     fn completed(own: &[(&str, &str)], has_network: bool) -> Vec<String> {
         let receiver = TelemetryReceiver {
+            has_collector: Arc::new(|| true),
             loopback: ([127, 0, 0, 1], 9).into(),
             header: Arc::new(|_| "id=1".into()),
             batch_delay_ms: None,

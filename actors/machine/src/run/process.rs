@@ -262,7 +262,8 @@ fn variables(
         let url = shared.config.proxy.as_ref().map(|ProxyUrls(url_of)| ("SKEIN_PROXY", url_of(stored.id)));
         platform.extend(url);
     }
-    let telemetry = shared.config.telemetry.as_ref().map(|receiver| {
+    let receiver = shared.config.telemetry.as_ref().filter(|receiver| (receiver.has_collector)());
+    let telemetry = receiver.map(|receiver| {
         receiver.variables(stored.id, stored.app_name.as_str(), shared.config.region, network.is_some())
     });
     Variables { inherited, secrets: command.secrets.for_user(run_as), platform, telemetry }

@@ -25,9 +25,10 @@ pub(super) async fn run(finder: &CauseFinder, requests: &mut mpsc::Receiver<Ende
         let facts = events.facts();
         batch.iter().filter_map(|request| proxy_error(request, &facts)).for_each(skein_events::emit);
         let batch = std::mem::take(&mut batch);
-        let Some(exporter) = events.exporter().filter(|exporter| exporter.takes(Signal::Traces)) else {
+        let exporter = events.exporter();
+        if !exporter.takes(Signal::Traces) {
             continue;
-        };
+        }
         tokio::time::sleep(SETTLE_TIME).await;
         let obstacles: Vec<Obstacles> = batch.iter().map(|request| Obstacles::of(&request.record)).collect();
         let starts = batch.iter().map(|request| request.end_us.saturating_sub(request.record.ended.took_us));
@@ -53,7 +54,7 @@ pub(super) async fn run(finder: &CauseFinder, requests: &mut mpsc::Receiver<Ende
                         node: &events.0.node,
                         destination_of: &|machine| destination(finder, machine),
                     };
-                    exporter.spans(trace.spans(causes));
+                    exporter.spans(record.app.as_ref().map(|app| app.as_str()), trace.spans(causes));
                 }
             }
             // With one thread, the node's requests run between these.

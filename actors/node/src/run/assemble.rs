@@ -48,7 +48,7 @@ pub(super) struct Assembled {
     pub(super) wireguard: WireGuardEndpoint,
     pub(super) autostop: (AutostopConfig, Autostop, DemandReceiver),
     pub(super) socks_secrets: SocksSecrets,
-    pub(super) telemetry: Option<MachineTelemetry>,
+    pub(super) telemetry: MachineTelemetry,
 }
 
 /// `api` is the address at which the node will serve its API.
@@ -155,7 +155,7 @@ pub(super) async fn assemble(
         record,
         activity: ActivityFeed::default(),
         events,
-        receiver: telemetry.as_ref().map(|telemetry| telemetry.receiver.clone()),
+        receiver: telemetry.receiver.clone(),
         actors,
     };
     Ok(Assembled {

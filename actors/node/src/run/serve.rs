@@ -126,10 +126,8 @@ pub(super) async fn serve(
         socks.clone().serve(listeners.socks.try_clone(), cancel)
     })
     .await?;
-    if let Some(telemetry) = telemetry {
-        supervised_task::add(root, "telemetry of Machines", move |cancel| telemetry.clone().serve(cancel))
-            .await?;
-    }
+    supervised_task::add(root, "telemetry of Machines", move |cancel| telemetry.clone().serve(cancel))
+        .await?;
     if cluster.is_founder {
         bootstrap::write_first_entries(cluster_store, identity, config, address).await?;
     }

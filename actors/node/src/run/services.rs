@@ -24,7 +24,6 @@ use skein_model::isolation::{Isolation, IsolationChoice};
 use skein_model::sampling::Sampling;
 use skein_storage::store::Store;
 use skein_supervise::TaskGroup;
-use skein_telemetry::Signal;
 
 use super::cluster::Cluster;
 use super::prepare::Prepared;
@@ -58,8 +57,7 @@ pub(super) struct Services {
     pub(super) socks_secrets: SocksSecrets,
     pub(super) faults: InjectedFaults,
     pub(super) events: Events,
-    /// `None` if the node has no collector.
-    pub(super) telemetry: Option<MachineTelemetry>,
+    pub(super) telemetry: MachineTelemetry,
 }
 
 /// What the earlier phases have opened for the services.
@@ -68,8 +66,8 @@ pub(super) struct Inputs {
     pub(super) wireguard: UdpSocket,
     /// The port of the SOCKS proxy for Machines.
     pub(super) socks_port: u16,
-    /// The socket for the telemetry of Machines, if the node has a collector.
-    pub(super) otlp: Option<TcpListener>,
+    /// The socket for the telemetry of Machines.
+    pub(super) otlp: TcpListener,
     pub(super) cgroups: Option<Cgroups>,
     pub(super) events: Events,
 }
@@ -89,19 +87,22 @@ impl Services {
         let (local_publisher, local_reader) = local::channel();
         let isolation = isolation(config.isolation).await?;
         let sampling = sampling(config);
-        let dns_sampling =
-            events.exporter().is_some_and(|exporter| exporter.takes(Signal::Traces)).then_some(sampling);
-        let dns =
-            dns::server(&config.dns, config.region, dns_sampling, reader.clone(), backhaul.proximity())?;
-        let telemetry = events.exporter().cloned().zip(otlp).map(|(exporter, listener)| {
-            let machines = OwnMachines {
-                node: name.clone(),
-                region: *region,
-                local: local_reader.clone(),
-                cluster_store: cluster_store.clone(),
-            };
-            MachineTelemetry::new(exporter, listener, machines, identity.data_key())
-        });
+        let exporter = events.exporter().clone();
+        let dns = dns::server(
+            &config.dns,
+            config.region,
+            sampling,
+            exporter.takes_spans(),
+            reader.clone(),
+            backhaul.proximity(),
+        )?;
+        let senders = OwnMachines {
+            node: name.clone(),
+            region: *region,
+            local: local_reader.clone(),
+            cluster_store: cluster_store.clone(),
+        };
+        let telemetry = MachineTelemetry::new(exporter, otlp, senders, identity.data_key());
         let dns_server = DnsServer::start(&cluster.root, dns.clone()).await?;
         let egress = Egress {
             own: number,
@@ -123,7 +124,7 @@ impl Services {
             tasks: tasks.clone(),
             servers: Arc::default(),
             has_public_ports: config.public_bind.is_some(),
-            telemetry: telemetry.as_ref().map(|telemetry| telemetry.receiver.clone()),
+            telemetry: telemetry.receiver.clone(),
         };
         let api_sockets = MachineApiSockets {
             roots: TrustedRoots::new(data_dir.join(machine_api::DIRECTORY)),
@@ -182,10 +183,7 @@ impl Services {
                 }))),
                 adopt_grace: config.adopt_grace(),
                 proxy: Some(ProxyUrls(Arc::new(move |machine| proxy_secrets.url(machine, socks_port)))),
-                telemetry: telemetry
-                    .as_ref()
-                    .map(|telemetry| telemetry.for_machines(config.testbed.is_some()))
-                    .transpose()?,
+                telemetry: Some(telemetry.for_machines(config.testbed.is_some())?),
                 ..MachinesConfig::new(number, name.clone(), *region, data_dir.clone(), store.clone())
             },
             local_publisher,

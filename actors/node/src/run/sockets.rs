@@ -25,7 +25,7 @@ pub(super) struct Ports {
 }
 
 impl Ports {
-    /// Binds the receiver for the telemetry of Machines, which only a node with a collector has.
+    /// Binds the receiver for the telemetry of Machines.
     pub(super) fn bind_otlp(&mut self, last: Self, kept: &KeptSockets) -> anyhow::Result<TcpListener> {
         let listener = bind_for_machines(last.otlp, kept)?;
         self.otlp = listener.local_addr()?.port();

@@ -1,130 +1,90 @@
-//! Sends an encoded message to one collector, and repeats it as the specification of OTLP says.
+//! Sends an encoded message to one collector, once.
 
 use std::io::Write as _;
-use std::time::Duration;
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use bytes::{Buf as _, BufMut as _, Bytes};
 use flate2::write::GzEncoder;
 use http::uri::PathAndQuery;
 use http::{HeaderValue, Request, header};
-use http_body_util::{BodyExt as _, Limited};
-use skein_http::{Body, Client};
+use http_body_util::{BodyExt as _, LengthLimitError, Limited};
+use hyper_util::client::legacy::ResponseFuture;
+use skein_http::Body;
 use skein_otlp::{Message, Signal};
-use tokio::time::Instant;
+use tonic::Status;
 use tonic::codec::{Codec, CompressionEncoding, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::metadata::MetadataMap;
 use tonic::transport::Channel;
-use tonic::{Code, Status};
 
+use super::response::{self, Accepted, SendError};
 use crate::collector::{Collector, Transport};
-use crate::connection::{Connection, MAX_RESPONSE_BYTES, innermost_cause};
+use crate::connection::Connections;
 use crate::environment::SignalSettings;
 
-/// The pauses before a message is sent again, unless the collector names one.
-const PAUSES: [Duration; 3] =
-    [Duration::from_millis(100), Duration::from_millis(200), Duration::from_millis(400)];
-
-#[derive(Debug, thiserror::Error)]
-pub(super) enum SendError {
-    /// A collector for traces alone, such as Jaeger, answers so.
-    #[error("the collector does not take the signal")]
-    Unsupported,
-    /// Another attempt may succeed.
-    #[error("{cause}")]
-    Busy { cause: String, pause: Option<Duration> },
-    #[error("{0}")]
-    Refused(String),
-    #[error("no answer within {0:?}")]
-    Timeout(Duration),
-}
+/// The longest body of a response, as the specification recommends and gRPC has it.
+const MAX_RESPONSE_BYTES: usize = 4 << 20;
+const USER_AGENT: HeaderValue = HeaderValue::from_static(concat!("skein/", env!("CARGO_PKG_VERSION")));
 
 fn refused(error: impl std::fmt::Display) -> SendError {
     SendError::Refused(error.to_string())
 }
 
+#[derive(Debug)]
 pub(super) struct Sender {
     signal: Signal,
-    connection: Connection,
-    way: OtlpTransport,
-}
-
-enum OtlpTransport {
-    Grpc(Channel),
-    Http(Client),
+    collector: Collector,
+    uses_gzip: bool,
+    /// `None` before the first request, and after a timeout.
+    connections: Mutex<Option<Connections>>,
 }
 
 impl Sender {
     pub(super) fn new(signal: Signal, collector: &Collector, settings: &SignalSettings) -> Self {
         let timeout = collector.timeout.min(settings.export_timeout);
-        let connection = Connection::new(Collector { timeout, ..collector.clone() }, settings.uses_gzip);
-        let way = match collector.transport {
-            Transport::Grpc => OtlpTransport::Grpc(connection.channel()),
-            Transport::Http | Transport::HttpJson => OtlpTransport::Http(connection.client()),
-        };
-        Self { signal, connection, way }
+        Self {
+            signal,
+            collector: Collector { timeout, ..collector.clone() },
+            uses_gzip: settings.uses_gzip,
+            connections: Mutex::default(),
+        }
     }
 
-    pub(super) async fn send(&self, encoded: Bytes) -> Result<(), SendError> {
-        let timeout = self.connection.collector.timeout;
-        let deadline = Instant::now() + timeout;
-        let mut pauses = PAUSES.into_iter();
-        loop {
-            let attempt = async {
-                match &self.way {
-                    OtlpTransport::Grpc(channel) => self.call(channel, encoded.clone()).await,
-                    OtlpTransport::Http(client) => self.post(client, &encoded).await,
-                }
-            };
-            let result =
-                tokio::time::timeout_at(deadline, attempt).await.unwrap_or(Err(SendError::Timeout(timeout)));
-            let (Err(SendError::Busy { pause, .. }), Some(usual_pause)) = (&result, pauses.next()) else {
-                return result;
-            };
-            let pause = pause.unwrap_or(usual_pause);
-            if pause >= deadline.saturating_duration_since(Instant::now()) {
-                return result;
+    fn connections(&self) -> MutexGuard<'_, Option<Connections>> {
+        self.connections.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) async fn send(&self, encoded: Bytes) -> Result<Accepted, SendError> {
+        let connections = self.connections().get_or_insert_with(|| Connections::new(&self.collector)).clone();
+        let attempt = async {
+            match connections {
+                Connections::Grpc(channel) => self.call(channel, encoded).await,
+                Connections::Http(client) => read(client.request(self.request(&encoded)?)).await,
+                Connections::HttpToApp(client) => read(client.request(self.request(&encoded)?)).await,
             }
-            tokio::time::sleep(pause).await;
-        }
-    }
-
-    async fn call(&self, channel: &Channel, encoded: Bytes) -> Result<(), SendError> {
-        let mut client = tonic::client::Grpc::new(channel.clone());
-        if self.connection.uses_gzip {
-            client = client.send_compressed(CompressionEncoding::Gzip);
-        }
-        let busy = |error: &dyn std::error::Error| SendError::Busy {
-            cause: innermost_cause(error).to_string(),
-            pause: None,
         };
-        client.ready().await.map_err(|error| busy(&error))?;
-        let mut request = tonic::Request::new(encoded);
-        *request.metadata_mut() = MetadataMap::from_headers(self.connection.collector.headers.clone());
-        let Err(status) =
-            client.unary(request, PathAndQuery::from_static(self.signal.grpc_path()), Encoded).await
-        else {
-            return Ok(());
-        };
-        let passing = [
-            Code::Cancelled,
-            Code::DeadlineExceeded,
-            Code::Aborted,
-            Code::OutOfRange,
-            Code::Unavailable,
-            Code::DataLoss,
-        ];
-        let code = status.code();
-        Err(if code == Code::Unimplemented {
-            SendError::Unsupported
-        } else if passing.contains(&code) {
-            busy(&status)
-        } else {
-            refused(format_args!("{code:?}: {}", status.message()))
+        let timeout = self.collector.timeout;
+        tokio::time::timeout(timeout, attempt).await.unwrap_or_else(|_| {
+            // The collector may have moved, and each open connection would take a timeout to show that.
+            *self.connections() = None;
+            Err(SendError::Busy { cause: format!("no answer within {timeout:?}"), pause: None })
         })
     }
 
-    async fn post(&self, client: &Client, encoded: &Bytes) -> Result<(), SendError> {
-        let collector = &self.connection.collector;
+    async fn call(&self, channel: Channel, encoded: Bytes) -> Result<Accepted, SendError> {
+        let mut client = tonic::client::Grpc::new(channel).accept_compressed(CompressionEncoding::Gzip);
+        if self.uses_gzip {
+            client = client.send_compressed(CompressionEncoding::Gzip);
+        }
+        client.ready().await.map_err(|error| SendError::unreachable(&error))?;
+        let mut request = tonic::Request::new(encoded);
+        *request.metadata_mut() = MetadataMap::from_headers(self.collector.headers.clone());
+        let response =
+            client.unary(request, PathAndQuery::from_static(self.signal.grpc_path()), Encoded).await;
+        Ok(Accepted::of_protobuf(response.map_err(|status| SendError::of_grpc(&status))?.get_ref()))
+    }
+
+    fn request(&self, encoded: &Bytes) -> Result<Request<Body>, SendError> {
+        let collector = &self.collector;
         let (media, mut body) = if collector.transport == Transport::HttpJson {
             let message = Message::decode(self.signal, encoded).map_err(refused)?;
             ("application/json", message.to_json().map_err(refused)?.into())
@@ -133,7 +93,8 @@ impl Sender {
         };
         let mut headers = collector.headers.clone();
         headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(media));
-        if self.connection.uses_gzip {
+        headers.entry(header::USER_AGENT).or_insert(USER_AGENT);
+        if self.uses_gzip {
             let mut encoder = GzEncoder::new(Vec::new(), flate2::Compression::fast());
             encoder.write_all(&body).map_err(refused)?;
             body = encoder.finish().map_err(refused)?.into();
@@ -141,31 +102,30 @@ impl Sender {
         }
         let mut request = Request::post(collector.url.clone()).body(Body::from(body)).map_err(refused)?;
         *request.headers_mut() = headers;
-        let unreachable = |error| SendError::Busy { cause: innermost_cause(&error).to_string(), pause: None };
-        let (head, body) = client.request(request).await.map_err(unreachable)?.into_parts();
-        // The status decides. The body is read only so that the connection can be used again.
-        let _read = Limited::new(body, MAX_RESPONSE_BYTES).collect().await;
-        let cause = format!("it answers {}", head.status);
-        match head.status.as_u16() {
-            200..300 => Ok(()),
-            404 => Err(SendError::Unsupported),
-            429 | 502..=504 => {
-                let seconds =
-                    head.headers.get(header::RETRY_AFTER).and_then(|value| value.to_str().ok()?.parse().ok());
-                Err(SendError::Busy { cause, pause: seconds.map(Duration::from_secs) })
-            }
-            _ => Err(SendError::Refused(cause)),
-        }
+        Ok(request)
     }
 }
 
-/// The codec for a request that is encoded already, and a response whose content does not matter.
+async fn read(response: ResponseFuture) -> Result<Accepted, SendError> {
+    let (head, body) = response.await.map_err(|error| SendError::unreachable(&error))?.into_parts();
+    let body = match Limited::new(body, MAX_RESPONSE_BYTES).collect().await {
+        Ok(body) => body.to_bytes(),
+        Err(error) if error.is::<LengthLimitError>() => {
+            return Err(refused(format_args!("its response has more than {MAX_RESPONSE_BYTES} bytes")));
+        }
+        // The status decides. Otherwise a batch would be repeated that the collector has taken.
+        Err(_) => Bytes::new(),
+    };
+    response::of_http(&head, &body, skein_events::now_us())
+}
+
+/// The codec for messages that are encoded and decoded elsewhere.
 #[derive(Clone, Copy)]
 struct Encoded;
 
 impl Codec for Encoded {
     type Encode = Bytes;
-    type Decode = ();
+    type Decode = Bytes;
     type Encoder = Self;
     type Decoder = Self;
 
@@ -189,11 +149,10 @@ impl Encoder for Encoded {
 }
 
 impl Decoder for Encoded {
-    type Item = ();
+    type Item = Bytes;
     type Error = Status;
 
-    fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<()>, Status> {
-        buffer.advance(buffer.remaining());
-        Ok(Some(()))
+    fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
+        Ok(Some(buffer.copy_to_bytes(buffer.remaining())))
     }
 }
