@@ -7,7 +7,7 @@ use std::sync::atomic::AtomicU64;
 
 use serde::{Deserialize, Serialize};
 use skein_clock as clock;
-use skein_model::{AppName, MachineId, RegionCode};
+use skein_model::{AppName, MachineId, RegionCode, attr};
 
 use self::exit_reason::StderrTail;
 use crate::protocol::Output;
@@ -19,6 +19,8 @@ pub(crate) mod files;
 pub const KEPT_LINES: usize = 1_000;
 /// Bytes kept in memory per Machine.
 pub const KEPT_BYTES: usize = 1 << 20;
+/// The collectors get so many times the lines and bytes that the node's log takes in a second.
+const EXPORT_FACTOR: usize = 20;
 /// The longest line, in bytes. Longer ones are cut into several.
 pub(crate) const MAX_LINE: usize = 8 << 10;
 
@@ -67,7 +69,10 @@ enum LogAction {
     Write,
     /// The line is the first above the limit in this second. The log gets a warning instead.
     Warn,
+    /// Only the collectors get the line.
     Skip,
+    /// The line is above their limit too.
+    Drop,
 }
 
 impl LogLimit {
@@ -77,9 +82,14 @@ impl LogLimit {
         if second != self.second {
             *self = Self { second, ..Self::default() };
         }
-        if self.lines < KEPT_LINES && self.bytes < KEPT_BYTES {
-            self.lines += 1;
-            self.bytes += bytes;
+        let is_below = |factor| self.lines < KEPT_LINES * factor && self.bytes < KEPT_BYTES * factor;
+        if !is_below(EXPORT_FACTOR) {
+            return LogAction::Drop;
+        }
+        let is_logged = is_below(1);
+        self.lines += 1;
+        self.bytes += bytes;
+        if is_logged {
             return LogAction::Write;
         }
         if std::mem::replace(&mut self.has_warned, true) { LogAction::Skip } else { LogAction::Warn }
@@ -119,15 +129,20 @@ impl MachineLog {
             Output::Stderr => "stderr",
         };
         let at_ms = clock::unix_ms();
-        match self.with(|lines| lines.limit.count(at_ms, line.len())) {
-            LogAction::Write => tracing::info!(
-                target: "machine", app = %self.app, machine = %self.machine, region = %self.region, stream, "{line}"
-            ),
-            LogAction::Warn => tracing::warn!(
-                app = %self.app, machine = %self.machine,
+        let Self { app, machine, region, .. } = self;
+        let action = self.with(|lines| lines.limit.count(at_ms, line.len()));
+        match action {
+            LogAction::Write => tracing::info!(target: "machine", %app, %machine, %region, stream, "{line}"),
+            LogAction::Warn | LogAction::Skip => {
+                tracing::info!(target: attr::UNLOGGED_LINE_TARGET, %app, %machine, %region, stream, "{line}");
+            }
+            LogAction::Drop => tracing::info!(target: attr::DROPPED_LINE_TARGET, %app),
+        }
+        if action == LogAction::Warn {
+            tracing::warn!(
+                %app, %machine,
                 "a Machine writes more than {KEPT_LINES} lines or {KEPT_BYTES} bytes in a second: this log leaves out the rest"
-            ),
-            LogAction::Skip => {}
+            );
         }
         self.with(|lines| {
             let number = skein_events::next_number();
@@ -257,6 +272,7 @@ mod tests {
         assert_eq!(actions[KEPT_LINES..], [LogAction::Warn, LogAction::Skip, LogAction::Skip]);
         assert_eq!(limit.count(6_000, KEPT_BYTES), LogAction::Write, "a new second");
         assert_eq!(limit.count(6_999, 1), LogAction::Warn);
+        assert_eq!((0..30_000).filter(|_| limit.count(7_000, 1) == LogAction::Drop).count(), 10_000);
     }
 
     proptest! {
