@@ -9,6 +9,8 @@ use crate::identity::{DataKey, OpenError};
 
 /// The context of the store and the key of backups.
 pub const BACKUP_CONTEXT: &str = "skein backups";
+/// The context of the headers for the cluster's collector.
+pub const COLLECTOR_CONTEXT: &str = "skein collector";
 /// The size up to which facts go into one proposal.
 const BATCH_BYTES: usize = 256 << 10;
 
@@ -42,6 +44,7 @@ fn sealed_part(fact: &mut Fact) -> Option<(String, &mut Vec<u8>)> {
         }
         Fact::AcmeAccount(account) => (acme_account_context(&account.directory), &mut account.credentials),
         Fact::BackupPlan(plan) => (BACKUP_CONTEXT.to_owned(), &mut plan.sealed),
+        Fact::Collector(collector) => (COLLECTOR_CONTEXT.to_owned(), &mut collector.sealed_headers),
         _ => return None,
     })
 }

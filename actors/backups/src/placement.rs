@@ -126,6 +126,7 @@ pub(crate) fn carried_facts(
         | Fact::EgressAssignment(_)
         | Fact::Volume(_)
         | Fact::BackupPlan(_)
+        | Fact::Collector(_)
         | Fact::Restoring(_) => None,
     };
     backup.facts().into_iter().filter_map(carry).collect()

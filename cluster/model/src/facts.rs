@@ -13,6 +13,7 @@ mod backups;
 mod certificates;
 mod challenges;
 mod claims;
+mod collector;
 mod command;
 mod deferred;
 mod domains;
@@ -65,7 +66,7 @@ pub use types::hostnames::{
     AcmeAccount, AppAuthority, Certificate, Challenge, ChallengeKind, Duty, EXPIRY_WARNING_MS, HostnameEntry,
     Issuance, KeptCertificate, Lease, MAX_HOSTNAMES, Ownership, Source,
 };
-pub use types::operations::{BackupPlan, Entrance, NewAuthorities, TokenLimits};
+pub use types::operations::{BackupPlan, ClusterCollector, Entrance, NewAuthorities, TokenLimits};
 pub use types::releases::{
     DueRestart, KEPT_RELEASES, MAX_RELEASE_BYTES, MAX_RELEASE_LINES, Release, ReleaseProgress, ReleaseStatus,
     ReleasedMachine, ReplacedSecret, Rollout, RolloutPhase, SecretsChange,

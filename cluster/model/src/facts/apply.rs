@@ -202,6 +202,7 @@ impl Facts {
             Command::Restore { facts } => self.restore(facts, changed),
             Command::EndRestore => Ok(self.end_restore(changed)),
             Command::ReplaceAuthorities { authorities } => self.replace_authorities(authorities, changed),
+            Command::SetCollector { collector } => Ok(self.set_collector(collector.clone(), changed)),
             Command::Reseal { facts } => Ok(self.reseal(facts, changed)),
         }
     }

@@ -20,7 +20,7 @@ use super::types::cluster::{App, JoinToken, Settings, Token};
 use super::types::hostnames::{
     AcmeAccount, AppAuthority, Certificate, Challenge, Issuance, Lease, MAX_HOSTNAMES, Source,
 };
-use super::types::operations::{BackupPlan, Entrance, NewAuthorities, TokenLimits};
+use super::types::operations::{BackupPlan, ClusterCollector, Entrance, NewAuthorities, TokenLimits};
 use super::types::releases::{DueRestart, Release, ReleaseProgress, ReleasedMachine, SecretsChange};
 use crate::domain::Proof;
 use crate::id::{
@@ -440,6 +440,10 @@ pub enum Command {
     /// Makes `*.<base domain>` a host name of the cluster. `acme` is that of [`Self::ClaimHostname`].
     AddWildcard {
         acme: bool,
+    },
+    /// Replaces or removes the collector of all nodes.
+    SetCollector {
+        collector: Option<ClusterCollector>,
     },
 }
 

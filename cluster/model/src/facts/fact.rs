@@ -15,7 +15,7 @@ use super::types::hostnames::{
     AcmeAccount, AppAuthority, Certificate, Challenge, Duty, HostnameEntry, Issuance, KeptCertificate, Lease,
     Ownership, Source,
 };
-use super::types::operations::{BackupPlan, Entrance, TokenLimits};
+use super::types::operations::{BackupPlan, ClusterCollector, Entrance, TokenLimits};
 use super::types::releases::{DueRestart, Release, Rollout};
 use crate::id::{
     AppId, HostName, MachineId, NetworkId, NodeNumber, OrgId, PeerName, PolicyId, SecretName, TokenId,
@@ -75,6 +75,7 @@ pub enum FactKey {
     PortClaim(AppId),
     AppChoice(AppId, AppChoice),
     KeptCertificate(HostName),
+    Collector,
 }
 
 /// A fact, as it is stored and as snapshots contain it. New variants are added at the end and belong to a
@@ -136,6 +137,7 @@ pub enum Fact {
     PortClaim(PortClaim),
     AppChoice(AppId, AppChoice),
     KeptCertificate(KeptCertificate),
+    Collector(ClusterCollector),
 }
 
 crate::formats! {
@@ -190,6 +192,7 @@ impl Fact {
             Self::Entrance(entrance) => FactKey::Entrance(entrance.node),
             Self::TokenLimits(limits) => FactKey::TokenLimits(limits.token),
             Self::BackupPlan(_) => FactKey::BackupPlan,
+            Self::Collector(_) => FactKey::Collector,
             Self::Restoring(_) => FactKey::Restoring,
             Self::LostVolume(volume) => FactKey::LostVolume(volume.id.clone()),
             Self::PortClaim(claim) => FactKey::PortClaim(claim.app),

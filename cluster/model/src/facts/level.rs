@@ -128,6 +128,7 @@ impl Command {
             | Self::AddPool { .. }
             | Self::RemovePool { .. }
             | Self::AddWildcard { .. } => ADDRESSES_LEVEL,
+            Self::SetCollector { .. } => TELEMETRY_LEVEL,
             Self::ForgetLostVolume { .. } => DISKS_LEVEL,
             Self::BeginRollout { .. } | Self::CommitRollout { .. } | Self::CancelRollout { .. } => {
                 ROLLOUTS_LEVEL

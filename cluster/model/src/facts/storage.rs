@@ -68,6 +68,7 @@ impl Facts {
             FactKey::Entrance(node) => Fact::Entrance(self.entrances.get(node)?.as_ref().clone()),
             FactKey::TokenLimits(id) => Fact::TokenLimits(*self.token_limits.get(id)?),
             FactKey::BackupPlan => Fact::BackupPlan(self.backup_plan.as_deref()?.clone()),
+            FactKey::Collector => Fact::Collector(self.collector.as_deref()?.clone()),
             FactKey::Restoring => Fact::Restoring(self.restoring.clone()?),
             FactKey::Image(app, digest) => Fact::Image(self.image(*app, *digest)?.as_ref().clone()),
             FactKey::Volume(id) => Fact::Volume(self.volumes.get(id)?.as_ref().clone()),
@@ -126,7 +127,7 @@ impl Facts {
         keys.extend(self.tokens.keys().map(|id| FactKey::Token(*id)));
         keys.extend(self.token_limits.keys().map(|id| FactKey::TokenLimits(*id)));
         keys.extend(self.entrances.keys().map(|node| FactKey::Entrance(*node)));
-        keys.extend([FactKey::BackupPlan, FactKey::Restoring]);
+        keys.extend([FactKey::BackupPlan, FactKey::Restoring, FactKey::Collector]);
         keys.extend(self.join_tokens.keys().map(|id| FactKey::JoinToken(*id)));
         keys.extend(self.outcome_order.values().map(|request| FactKey::Answered(*request)));
         keys.iter().filter_map(|key| self.fact(key)).collect()
@@ -229,6 +230,7 @@ impl Facts {
             }
             Fact::TokenLimits(limits) => drop(self.token_limits.insert(limits.token, limits)),
             Fact::BackupPlan(plan) => self.backup_plan = Some(Arc::new(plan)),
+            Fact::Collector(collector) => self.collector = Some(Arc::new(collector)),
             Fact::Restoring(backup) => self.restoring = Some(backup),
             Fact::Node(node) => drop(self.nodes.insert(node.number, Arc::new(node))),
             Fact::Fenced(key) => drop(self.fenced.insert(key)),

@@ -17,7 +17,7 @@ use super::types::hostnames::{
     AcmeAccount, AppAuthority, Certificate, Challenge, Duty, HostnameEntry, Issuance, KeptCertificate, Lease,
     Ownership, Source,
 };
-use super::types::operations::{BackupPlan, Entrance, TokenLimits};
+use super::types::operations::{BackupPlan, ClusterCollector, Entrance, TokenLimits};
 use super::types::releases::{DueRestart, Release, Rollout};
 use crate::id::{
     AppId, AppName, HostName, MachineId, NetworkId, NodeNumber, OrgId, PeerName, PolicyId, SecretName,
@@ -91,6 +91,7 @@ pub struct Facts {
     /// The addresses of all `entrances`, in ascending order.
     pub(super) server_addresses: Arc<[IpAddr]>,
     pub(super) backup_plan: Option<Arc<BackupPlan>>,
+    pub(super) collector: Option<Arc<ClusterCollector>>,
     pub(super) restoring: Option<String>,
     pub(super) join_tokens: OrdMap<TokenId, Arc<JoinToken>>,
     /// The outcomes of the last proposals, each with its key in `outcome_order`.

@@ -1,4 +1,4 @@
-//! What the operation of servers adds: where clients reach nodes, limits of tokens, backups and new keys.
+//! What the operation of servers adds: where clients reach nodes, limits of tokens, backups, the collector and new keys.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -6,7 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use serde::{Deserialize, Serialize};
 
 use super::hostnames::AppAuthority;
-use crate::id::{AppId, NodeNumber, TokenId};
+use crate::id::{AppId, AppName, NodeNumber, TokenId};
 
 /// Where clients outside the cluster reach a node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -51,6 +51,19 @@ pub struct BackupPlan {
     pub complete_ms: Option<u64>,
     /// The time and the reason of the last failure, if no complete backup has followed.
     pub failure: Option<(u64, String)>,
+}
+
+/// The collector to which all nodes send their telemetry.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClusterCollector {
+    pub url: String,
+    /// The app that the URL named when it was set; `None` for a host outside. A later app of that name gets nothing.
+    pub app: Option<(AppId, AppName)>,
+    /// The `service.name` of nodes, with `{node}` and `{region}`.
+    pub service_name: String,
+    /// The headers of each request as a JSON object, encrypted with the data key.
+    #[serde(with = "crate::codec::byte_string")]
+    pub sealed_headers: Vec<u8>,
 }
 
 /// The CAs that replace those of the cluster. Their keys are encrypted with the new data key.
