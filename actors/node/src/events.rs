@@ -11,6 +11,7 @@ pub(crate) mod task;
 
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use skein_cluster::metrics::Families;
 use skein_edge::{EndedRequest, FollowUps};
@@ -23,6 +24,9 @@ use skein_telemetry::{Collectors, Exporter};
 use tokio::sync::{Notify, mpsc, watch};
 
 use self::file::EventFile;
+
+/// How long a flush waits for the causes of requests, and again for the collector.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Clones share their state.
 #[derive(Debug, Clone)]
@@ -38,6 +42,8 @@ struct EventParts {
     added: Notify,
     file: EventFile,
     follow_ups: FollowUps,
+    /// The number of requests whose spans have got their causes.
+    followed_up: watch::Sender<u64>,
     /// Locked by the task that reads it, for as long as that runs.
     ended_requests: tokio::sync::Mutex<mpsc::Receiver<EndedRequest>>,
 }
@@ -66,6 +72,7 @@ impl Events {
             added: Notify::new(),
             file,
             follow_ups,
+            followed_up: watch::Sender::new(0),
             ended_requests: ended_requests.into(),
         }));
         let receiver = events.clone();
@@ -77,6 +84,22 @@ impl Events {
 
     pub fn exporter(&self) -> &Exporter {
         &self.0.exporter
+    }
+
+    /// Sends the spans of the requests that have ended, and whatever else waits.
+    pub async fn flush(&self, to: Collectors) {
+        let passed_on = self.0.follow_ups.passed_on();
+        let mut followed_up = self.0.followed_up.subscribe();
+        if tokio::time::timeout(FLUSH_TIMEOUT, followed_up.wait_for(|count| *count >= passed_on))
+            .await
+            .is_err()
+        {
+            tracing::debug!("a flush lacks requests whose causes are not known yet");
+        }
+        let exporter = self.exporter().clone();
+        if let Err(error) = tokio::task::spawn_blocking(move || exporter.flush(to, FLUSH_TIMEOUT)).await {
+            tracing::warn!(%error, "a flush of telemetry failed");
+        }
     }
 
     pub(crate) fn follow_ups(&self) -> FollowUps {
@@ -117,14 +140,19 @@ impl Events {
         self.exporter().event(Collectors::All, &event, app.as_ref());
     }
 
-    /// Replaces the known faults. The testbed has exported its events itself.
+    /// Replaces the known faults. The testbed exports its events itself, except to the collector of the cluster, for which
+    /// its oldest node does that.
     pub fn learn_of_faults(&self, news: FaultUpdate) {
         self.0.follow_ups.set_faults_until(news.affects_requests_until_us());
         let FaultUpdate { faults, events } = news;
+        let is_oldest = self.facts().nodes().next().is_some_and(|node| node.name == self.0.node);
         let mut kept = self.kept();
         kept.faults = faults;
         for event in events {
             if !kept.journal.contains(event.id) {
+                if is_oldest {
+                    self.exporter().event(Collectors::Shared, &event, None);
+                }
                 kept.journal.add(Entry { number: skein_events::next_number(), app: None, event });
                 self.0.added.notify_one();
             }

@@ -30,6 +30,7 @@ use tokio::time::Instant;
 use super::activity::{ActivityFeed, ActivitySources};
 use super::actor_tree::ActorTree;
 use super::autostop::Autostop;
+use super::collector::CollectorWatch;
 use super::config::{AppPorts, NodeConfig};
 use super::convergence::Convergence;
 use super::edge_state::EdgeState;
@@ -101,6 +102,7 @@ pub struct NodeHandle {
     pub events: Events,
     /// The receiver for the telemetry of Machines.
     pub receiver: skein_telemetry::Receiver,
+    pub collector: CollectorWatch,
     pub actors: ActorTree,
 }
 

@@ -27,6 +27,7 @@ mod autostop;
 mod bootstrap;
 mod catch_up;
 mod certificates;
+pub mod collector;
 mod cores;
 mod disk;
 mod dns;

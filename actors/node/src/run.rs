@@ -26,7 +26,7 @@ use skein_events::EventKind;
 use skein_model::build::Build;
 use skein_model::cluster_view::ClusterView;
 use skein_supervise::TaskGroup;
-use skein_telemetry::Telemetry;
+use skein_telemetry::{Collectors, Telemetry};
 use tokio::runtime::{Builder, Runtime};
 
 use self::assemble::{Assembled, assemble};
@@ -40,6 +40,7 @@ pub use self::shutdown::Removed;
 use self::shutdown::{ShutdownCause, Signals, stop};
 use self::sockets::Sockets;
 use super::api_calls::ApiCalls;
+use super::collector::CollectorWatch;
 use super::config::NodeConfig;
 use super::events::Events;
 use super::founding::FoundingRecord;
@@ -103,6 +104,12 @@ impl Node {
         let is_new = found.fresh;
         let cluster = Cluster::join(&prepared, found, backhaul).await?;
         let name = cluster.identity.name();
+        let data_key = cluster.identity.data_key().clone();
+        let collector =
+            CollectorWatch::new(name.clone(), exporter.clone(), cluster.cluster_store.clone(), data_key);
+        if let Err(error) = collector.update().await {
+            tracing::warn!(error = format!("{error:#}"), "the node starts without the cluster's collector");
+        }
         let events = Events::start(name.clone(), cluster.cluster_store.watch(), exporter, &prepared.data_dir);
         let news = if is_new { "has joined the cluster" } else { "has started" };
         skein_events::emit(skein_events::event(EventKind::NodeChange, format!("{name} {news}")));
@@ -121,7 +128,7 @@ impl Node {
             backhaul: cluster.backhaul.clone(),
             reader: reader.clone(),
         };
-        let inputs = services::Inputs { store, wireguard, socks_port, otlp, cgroups, events };
+        let inputs = services::Inputs { store, wireguard, socks_port, otlp, cgroups, events, collector };
         let services = Services::start(&prepared, &cluster, inputs, &reader, &tasks).await?;
 
         let assembled =
@@ -153,6 +160,10 @@ impl Node {
         let node = serve::serve(&prepared, &cluster, assembled, listeners, &tasks, api).await?;
 
         let cause = ShutdownCause::wait(signals, &prepared.config, &node, &cluster.root).await?;
+        // The private network ends before the last flush.
+        if node.events.exporter().has(Collectors::Inside) {
+            node.events.flush(Collectors::Inside).await;
+        }
         stop(cause, &node, &handover, &cluster.root, &tasks).await;
         if let Err(error) = skein_cluster::disk::blocking(|| node.events.save()) {
             tracing::warn!(%error, "the last events are not saved");

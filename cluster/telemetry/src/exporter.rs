@@ -54,11 +54,15 @@ impl Drop for ExporterParts {
     }
 }
 
+fn lower_priority() {
+    // If the priority cannot be set, the export still works but delays the proxy more.
+    let _result = rustix::process::setpriority_process(None, LOWEST_PRIORITY);
+}
+
 /// Runs `start` on a thread of the lowest priority, which the threads that it starts inherit.
 fn with_lowest_priority<T: Send>(start: impl FnOnce() -> anyhow::Result<T> + Send) -> anyhow::Result<T> {
     let start = || {
-        // If the priority cannot be set, the export still works but delays the proxy more.
-        let _result = rustix::process::setpriority_process(None, LOWEST_PRIORITY);
+        lower_priority();
         start()
     };
     std::thread::scope(|scope| {
@@ -74,11 +78,13 @@ impl Exporter {
         instance: &str,
         region: Option<&str>,
     ) -> anyhow::Result<Self> {
-        let runtime = with_lowest_priority(|| {
-            let runtime =
-                Builder::new_multi_thread().worker_threads(1).thread_name("telemetry").enable_all().build();
-            runtime.context("start the runtime for telemetry")
-        })?;
+        let runtime = Builder::new_multi_thread()
+            .worker_threads(1)
+            .thread_name("telemetry")
+            .on_thread_start(lower_priority)
+            .enable_all()
+            .build()
+            .context("start the runtime for telemetry")?;
         Ok(Self(Arc::new(ExporterParts {
             forwarder: Arc::new(Forwarder::start(&environment, &runtime)),
             resource: Arc::new(OwnResource::new(environment.resource.clone(), instance, region)),
@@ -96,14 +102,13 @@ impl Exporter {
         Ok(self.0.processor.provider(self.0.environment.span_limits))
     }
 
-    /// Spans and lines are made only while they have a collector.
+    /// Spans are made only while they have a collector.
     fn follow_collectors(&self) -> anyhow::Result<()> {
         let ExporterParts { environment, resource, forwarder, processor, takes_spans, .. } = &*self.0;
         if self.takes(Signal::Traces) {
             with_lowest_priority(|| processor.start(&environment.traces, forwarder, resource))?;
         }
         takes_spans.store(self.takes(Signal::Traces), Ordering::Relaxed);
-        tracing::callsite::rebuild_interest_cache();
         Ok(())
     }
 
@@ -118,7 +123,9 @@ impl Exporter {
         };
         let collector = shared.map(parse).transpose().map_err(anyhow::Error::msg)?;
         self.0.forwarder.set_shared(collector.as_ref(), &self.0.environment, self.runtime());
-        self.follow_collectors()
+        self.follow_collectors()?;
+        tracing::callsite::rebuild_interest_cache();
+        Ok(())
     }
 
     pub(crate) fn runtime(&self) -> &Runtime {
@@ -135,7 +142,7 @@ impl Exporter {
         Arc::clone(&self.0.takes_spans)
     }
 
-    pub fn has(&self, which: Collectors<'_>) -> bool {
+    pub fn has(&self, which: Collectors) -> bool {
         self.0.forwarder.has(which)
     }
 
@@ -149,7 +156,7 @@ impl Exporter {
     }
 
     /// Returns the length of the message.
-    fn push(&self, to: Collectors<'_>, kind: SourceKind, app: Option<&str>, message: &Message) -> usize {
+    fn push(&self, to: Collectors, kind: SourceKind, app: Option<&str>, message: &Message) -> usize {
         let queued = Queued::from(message);
         self.0.forwarder.push(to, message.signal(), &Source { app: app.map(str::to_owned), kind }, &queued);
         queued.encoded.len()
@@ -177,7 +184,7 @@ impl Exporter {
     }
 
     /// Sends an event as a span and as a log record.
-    pub fn event(&self, to: Collectors<'_>, event: &Event, app: Option<&AppLabel>) {
+    pub fn event(&self, to: Collectors, event: &Event, app: Option<&AppLabel>) {
         let name = app.map(|app| app.name.as_str());
         if event.kind != EventKind::ProxyError && self.takes(Signal::Traces) {
             self.push(to, SourceKind::Node, name, &self.traces(vec![Span::of_event(event, app)]));
@@ -250,7 +257,7 @@ impl Exporter {
     }
 
     /// Sends what is queued without further delay. Blocks, and waits for collectors for at most `timeout`.
-    pub fn flush(&self, which: Collectors<'_>, timeout: Duration) {
+    pub fn flush(&self, which: Collectors, timeout: Duration) {
         let deadline = clock::now() + timeout;
         if let Err(error) = self.0.processor.force_flush() {
             tracing::debug!(%error, "the latest spans are not queued yet");

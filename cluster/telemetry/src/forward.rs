@@ -26,15 +26,15 @@ use crate::losses::{Loss, Losses};
 
 /// Some of the collectors of a process.
 #[derive(Debug, Clone, Copy)]
-pub enum Collectors<'a> {
+pub enum Collectors {
     All,
     /// That of the cluster.
     Shared,
     /// Those that are apps of the cluster, and the others.
     Inside,
     Outside,
-    /// The one with this scheme, host and port.
-    At(&'a str),
+    /// The first one of the node's settings, which in a testbed is the testbed's own.
+    First,
 }
 
 #[derive(Debug)]
@@ -87,7 +87,7 @@ impl Forwarder {
     }
 
     /// A collector that both the cluster and the node's settings name counts as the cluster's.
-    fn outlets(&self, which: Collectors<'_>) -> Vec<Arc<Outlet>> {
+    fn outlets(&self, which: Collectors) -> Vec<Arc<Outlet>> {
         let shared = self.shared.load();
         let is_shared =
             |outlet: &Outlet| shared.iter().any(|shared| shared.collector.url == outlet.collector.url);
@@ -97,7 +97,7 @@ impl Forwarder {
             Collectors::Shared => is_shared(outlet),
             Collectors::Inside => outlet.collector.app.is_some(),
             Collectors::Outside => outlet.collector.app.is_none(),
-            Collectors::At(origin) => outlet.collector.origin() == origin,
+            Collectors::First => self.own.first().is_some_and(|first| Arc::ptr_eq(first, outlet)),
         });
         chosen.cloned().collect()
     }
@@ -106,12 +106,12 @@ impl Forwarder {
         self.own.iter().chain(self.shared.load().iter()).any(|outlet| outlet.signal == signal)
     }
 
-    pub(crate) fn has(&self, which: Collectors<'_>) -> bool {
+    pub(crate) fn has(&self, which: Collectors) -> bool {
         !self.outlets(which).is_empty()
     }
 
     /// Never waits.
-    pub(crate) fn push(&self, to: Collectors<'_>, signal: Signal, source: &Source, message: &Queued) {
+    pub(crate) fn push(&self, to: Collectors, signal: Signal, source: &Source, message: &Queued) {
         for outlet in self.outlets(to).iter().filter(|outlet| outlet.signal == signal) {
             outlet.push(source, message.clone());
         }
@@ -125,7 +125,7 @@ impl Forwarder {
     }
 
     /// Gives what is queued an attempt without further delay. Blocks.
-    pub(crate) fn flush(&self, which: Collectors<'_>, deadline: Instant) {
+    pub(crate) fn flush(&self, which: Collectors, deadline: Instant) {
         let outlets = self.outlets(which);
         let now = clock::now();
         outlets.iter().for_each(|outlet| outlet.begin_flush(now));

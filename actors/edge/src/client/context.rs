@@ -193,7 +193,12 @@ impl Drop for RequestContext {
             line!(debug)
         }
         let mut record = self.take_record(took);
-        self.connection.state.follow_up(TraceKind::Request, &mut record, &self.trace);
+        self.connection.state.follow_up(
+            TraceKind::Request,
+            self.connection.addresses.client,
+            &mut record,
+            &self.trace,
+        );
         self.connection.state.request_records.insert(record);
     }
 }

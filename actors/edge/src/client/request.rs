@@ -257,6 +257,9 @@ fn begin_trace(
 ) -> Trace {
     let state = &connection.state;
     let addresses = connection.addresses;
+    if state.sends_telemetry(addresses.client) {
+        return Trace::Untraced(None);
+    }
     let trace = Trace::begin(&parts.headers, &parts.method, &state.sampler, now_ms, rng);
     if !trace.is_sampled() {
         return trace;

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::time::Instant;
@@ -17,7 +18,7 @@ use skein_model::cluster_view::ClusterView;
 use skein_model::event::TraceKind;
 use skein_model::region::Regions;
 use skein_model::sampling::Sampler;
-use skein_model::sixpn::FlowAddresses;
+use skein_model::sixpn::{self, FlowAddresses};
 use skein_model::{AppId, attr};
 use skein_routing::estimate::Estimates;
 use skein_routing::explain::{RequestRecord, RequestRecords};
@@ -156,6 +157,20 @@ impl ProxyState {
         }
     }
 
+    /// Whether a client is a node that exports its telemetry, or the collector, which may pass that on. A span of its
+    /// request would cause the next request.
+    pub(crate) fn sends_telemetry(&self, client: SocketAddr) -> bool {
+        let Some(address) = sixpn::private_address(client.ip()) else { return false };
+        if client.ip() == sixpn::server(address.network) {
+            return true;
+        }
+        let cluster_view = self.reader.load();
+        let collector =
+            cluster_view.cluster_store.collector_app().and_then(|app| cluster_view.apps.get(&app.id));
+        let mut machines = collector.into_iter().flat_map(|app| app.machines.values());
+        machines.any(|machine| machine.node == address.node && machine.record.number == address.number)
+    }
+
     /// Starts the trace of a TCP connection or a UDP flow. `name` is its transport, in capitals.
     pub(crate) fn begin_raw_trace(
         &self,
@@ -164,6 +179,9 @@ impl ProxyState {
         app: AppId,
         addresses: FlowAddresses,
     ) -> Trace {
+        if self.sends_telemetry(addresses.from) {
+            return Trace::Untraced(None);
+        }
         let trace =
             Trace::begin_raw(name, kind, &self.raw_sampler, clock::unix_ms(), &mut Entropy::default());
         if trace.is_sampled() {
@@ -179,9 +197,16 @@ impl ProxyState {
     }
 
     /// Passes on a request, connection or flow that has ended, if more is to be said about it.
-    pub(crate) fn follow_up(&self, kind: TraceKind, record: &mut RequestRecord, trace: &Trace) {
+    pub(crate) fn follow_up(
+        &self,
+        kind: TraceKind,
+        client: SocketAddr,
+        record: &mut RequestRecord,
+        trace: &Trace,
+    ) {
         if let Some(follow_ups) = &self.config.follow_ups
             && (trace.is_sampled() || record.has_failed_attempt())
+            && !self.sends_telemetry(client)
         {
             follow_ups.offer(kind, record, trace);
         }

@@ -56,6 +56,7 @@ struct FollowUpQueue {
     per_edge: RateLimit,
     /// Until when an injected fault was active, in microseconds since 1970.
     faults_until_us: AtomicU64,
+    passed_on: AtomicU64,
     skipped: AtomicU64,
 }
 
@@ -68,6 +69,7 @@ impl FollowUps {
             per_app: Table::default(),
             per_edge: RateLimit::default(),
             faults_until_us: AtomicU64::new(0),
+            passed_on: AtomicU64::new(0),
             skipped: AtomicU64::new(0),
         };
         (Self(Arc::new(queue)), receiver)
@@ -76,6 +78,10 @@ impl FollowUps {
     /// All traced requests that begin until then are passed on, since a fault can slow one down without any other sign.
     pub fn set_faults_until(&self, until_us: u64) {
         self.0.faults_until_us.store(until_us, Ordering::Relaxed);
+    }
+
+    pub fn passed_on(&self) -> u64 {
+        self.0.passed_on.load(Ordering::Relaxed)
     }
 
     /// The requests that were not passed on, because of the rates or a full queue.
@@ -119,6 +125,7 @@ impl FollowUps {
                 Recording::Late { id, parent: parent.map(|parent| parent.span_id) }
             }
         };
+        queue.passed_on.fetch_add(1, Ordering::Relaxed);
         place.send(EndedRequest { kind, record: record.clone(), end_us, is_reported, recording });
     }
 }

@@ -90,7 +90,7 @@ impl Drop for TracedConnection<'_> {
     fn drop(&mut self) {
         if let Some(record) = &mut self.record {
             record.ended.took_us = clock::now().saturating_duration_since(self.started).as_micros() as u64;
-            self.state.follow_up(TraceKind::Connection, record, &self.trace);
+            self.state.follow_up(TraceKind::Connection, self.addresses.client, record, &self.trace);
         }
     }
 }

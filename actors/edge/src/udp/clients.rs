@@ -380,7 +380,7 @@ impl UdpServices {
                 ..RequestOutcome::default()
             },
         };
-        self.state.follow_up(TraceKind::Flow, &mut record, &trace);
+        self.state.follow_up(TraceKind::Flow, flow.client, &mut record, &trace);
         self.records.insert(record);
         chosen.ok()
     }

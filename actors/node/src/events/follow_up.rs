@@ -19,47 +19,51 @@ use super::late_trace::LateTrace;
 const SETTLE_TIME: Duration = Duration::from_millis(250);
 
 pub(super) async fn run(finder: &CauseFinder, requests: &mut mpsc::Receiver<EndedRequest>) {
-    let events = &finder.events;
+    let parts = &finder.events.0;
     let mut batch = Vec::new();
     while requests.recv_many(&mut batch, requests.max_capacity()).await > 0 {
-        let facts = events.facts();
-        batch.iter().filter_map(|request| proxy_error(request, &facts)).for_each(skein_events::emit);
-        let batch = std::mem::take(&mut batch);
-        let exporter = events.exporter();
-        if !exporter.takes(Signal::Traces) {
-            continue;
-        }
-        tokio::time::sleep(SETTLE_TIME).await;
-        let obstacles: Vec<Obstacles> = batch.iter().map(|request| Obstacles::of(&request.record)).collect();
-        let starts = batch.iter().map(|request| request.end_us.saturating_sub(request.record.ended.took_us));
-        let time = Period { from_us: starts.min().unwrap_or(0), until_us: skein_events::now_us() };
-        let findings = finder.collect(&obstacles, time).await;
-        for (request, obstacles) in batch.into_iter().zip(&obstacles) {
-            let EndedRequest { kind, record, end_us, recording, .. } = request;
-            let causes = findings.causes(&record, obstacles, end_us);
-            match recording {
-                Recording::Sampled(span) => span.end(causes, end_us),
-                Recording::Late { id, parent } => {
-                    let app = record
-                        .app
-                        .as_ref()
-                        .and_then(|app| facts.app_label(facts.app_by_name(app.as_str())?.id));
-                    let trace = LateTrace {
-                        kind,
-                        record: &record,
-                        id,
-                        parent,
-                        end_us,
-                        app,
-                        node: &events.0.node,
-                        destination_of: &|machine| destination(finder, machine),
-                    };
-                    exporter.spans(record.app.as_ref().map(|app| app.as_str()), trace.spans(causes));
-                }
+        let taken = parts.follow_ups.passed_on().saturating_sub(requests.len() as u64);
+        complete(finder, std::mem::take(&mut batch)).await;
+        parts.followed_up.send_replace(taken);
+    }
+}
+
+async fn complete(finder: &CauseFinder, batch: Vec<EndedRequest>) {
+    let events = &finder.events;
+    let facts = events.facts();
+    batch.iter().filter_map(|request| proxy_error(request, &facts)).for_each(skein_events::emit);
+    let exporter = events.exporter();
+    if !exporter.takes(Signal::Traces) {
+        return;
+    }
+    tokio::time::sleep(SETTLE_TIME).await;
+    let obstacles: Vec<Obstacles> = batch.iter().map(|request| Obstacles::of(&request.record)).collect();
+    let starts = batch.iter().map(|request| request.end_us.saturating_sub(request.record.ended.took_us));
+    let time = Period { from_us: starts.min().unwrap_or(0), until_us: skein_events::now_us() };
+    let findings = finder.collect(&obstacles, time).await;
+    for (request, obstacles) in batch.into_iter().zip(&obstacles) {
+        let EndedRequest { kind, record, end_us, recording, .. } = request;
+        let causes = findings.causes(&record, obstacles, end_us);
+        match recording {
+            Recording::Sampled(span) => span.end(causes, end_us),
+            Recording::Late { id, parent } => {
+                let app =
+                    record.app.as_ref().and_then(|app| facts.app_label(facts.app_by_name(app.as_str())?.id));
+                let trace = LateTrace {
+                    kind,
+                    record: &record,
+                    id,
+                    parent,
+                    end_us,
+                    app,
+                    node: &events.0.node,
+                    destination_of: &|machine| destination(finder, machine),
+                };
+                exporter.spans(record.app.as_ref().map(|app| app.as_str()), trace.spans(causes));
             }
-            // With one thread, the node's requests run between these.
-            tokio::task::yield_now().await;
         }
+        // With one thread, the node's requests run between these.
+        tokio::task::yield_now().await;
     }
 }
 

@@ -75,6 +75,7 @@ pub(super) async fn assemble(
         socks_secrets,
         faults,
         events,
+        collector,
         telemetry,
     } = services;
     let (dns, dns_server) = dns;
@@ -156,6 +157,7 @@ pub(super) async fn assemble(
         activity: ActivityFeed::default(),
         events,
         receiver: telemetry.receiver.clone(),
+        collector,
         actors,
     };
     Ok(Assembled {

@@ -3,10 +3,11 @@
 use std::net::TcpListener;
 use std::sync::Arc;
 
+use ractor::ActorRef;
 use skein_api_types::RunningNodeJson;
 use skein_cluster::barrier;
 use skein_descriptors::{DescriptorShortage, DescriptorUse};
-use skein_supervise::TaskGroup;
+use skein_supervise::{SupervisorMessage, TaskGroup};
 use tokio::time::Instant;
 
 use super::assemble::Assembled;
@@ -16,6 +17,7 @@ use super::prepare::Prepared;
 use super::restart::Handover;
 use crate::api_calls::ApiListener;
 use crate::catch_up::CatchUp;
+use crate::collector::AppNetwork;
 use crate::handle::NodeHandle;
 use crate::inbound::NodeInbound;
 use crate::join::Admission;
@@ -161,6 +163,7 @@ pub(super) async fn serve(
     .await?;
 
     wait_for_own_cluster_view(&node).await?;
+    follow_collector(root, &node).await?;
     for line in config.ignored_keys(&cluster_store.state(), number) {
         tracing::warn!("node.toml: {line}");
     }
@@ -202,6 +205,13 @@ pub(super) async fn serve(
     }
     tracing::info!(node = %name, api = bound.api, "node serves");
     Ok(node)
+}
+
+async fn follow_collector(root: &ActorRef<SupervisorMessage>, node: &NodeHandle) -> anyhow::Result<()> {
+    let NodeHandle { collector, number, reader, peers, packet_router, edge, .. } = node.clone();
+    collector.use_network(AppNetwork { own: number, reader, peers, router: packet_router, edge });
+    supervised_task::add(root, "collector", move |cancel| collector.clone().run(cancel)).await?;
+    Ok(())
 }
 
 /// Waits until the node is in its own cluster view. Before that, the API would find no place for a Machine.

@@ -28,6 +28,7 @@ use skein_supervise::TaskGroup;
 use super::cluster::Cluster;
 use super::prepare::Prepared;
 use crate::autostop::Autostop;
+use crate::collector::CollectorWatch;
 use crate::config::NodeConfig;
 use crate::egress::Egress;
 use crate::events::Events;
@@ -58,6 +59,7 @@ pub(super) struct Services {
     pub(super) faults: InjectedFaults,
     pub(super) events: Events,
     pub(super) telemetry: MachineTelemetry,
+    pub(super) collector: CollectorWatch,
 }
 
 /// What the earlier phases have opened for the services.
@@ -69,6 +71,7 @@ pub(super) struct Inputs {
     /// The socket for the telemetry of Machines.
     pub(super) otlp: TcpListener,
     pub(super) cgroups: Option<Cgroups>,
+    pub(super) collector: CollectorWatch,
     pub(super) events: Events,
 }
 
@@ -76,7 +79,7 @@ impl Services {
     pub(super) async fn start(
         prepared: &Prepared,
         cluster: &Cluster,
-        Inputs { store, wireguard, socks_port, otlp, cgroups, events }: Inputs,
+        Inputs { store, wireguard, socks_port, otlp, cgroups, events, collector }: Inputs,
         reader: &ClusterViewReader,
         tasks: &TaskGroup,
     ) -> anyhow::Result<Self> {
@@ -247,6 +250,7 @@ impl Services {
             faults,
             events,
             telemetry,
+            collector,
         })
     }
 }
