@@ -86,7 +86,7 @@ fn missing_route(method: &Method, path: &str) -> ApiError {
         return ApiError::not_found(&format!("{method} {path}"));
     };
     let traces = if route.starts_with("/traces") {
-        "; this node sends its spans to the collectors in `otlp` of its node.toml"
+        "; nodes send their spans to collectors, which `skein telemetry status` lists"
     } else {
         ""
     };
@@ -115,7 +115,7 @@ mod tests {
             let error = error(&format!("/skein/v1/testbed{path}"));
             assert!(error.contains("needs a cluster of `skein up`"), "{path}: {error}");
             assert_eq!(
-                error.contains("collectors in `otlp`"),
+                error.contains("skein telemetry status"),
                 path.starts_with("/traces"),
                 "{path}: {error}"
             );

@@ -2,6 +2,7 @@
 
 mod call;
 mod client;
+mod collector;
 mod error;
 mod images;
 mod machines_api;

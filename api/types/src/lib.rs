@@ -7,6 +7,7 @@ pub mod address_check;
 pub mod apps;
 pub mod backups;
 pub mod certificates;
+pub mod collector;
 pub mod egress;
 pub mod events;
 pub mod images;

@@ -2,6 +2,7 @@
 
 mod accounts;
 mod backups;
+mod collector;
 mod dig;
 mod egress;
 mod endpoints;
@@ -80,6 +81,11 @@ pub(super) fn routes() -> Vec<Route> {
         post("/skein/v1/nodes/{node}/probe", Operator, servers::probe),
         post("/skein/v1/server_settings", Operator, servers::settings),
         post("/skein/v1/keys/rotate", Operator, servers::rotate_keys),
+        get("/skein/v1/collector", Operator, collector::get),
+        put("/skein/v1/collector", Operator, collector::set),
+        delete("/skein/v1/collector", Operator, collector::unset),
+        get("/skein/v1/nodes/{node}/collectors", Operator, collector::of_node).repairs(),
+        post("/skein/v1/spans/flush", Operator, collector::flush_spans).repairs(),
         get("/skein/v1/backups", Operator, backups::list),
         post("/skein/v1/backups", Operator, backups::create),
         get("/skein/v1/backups/plan", Operator, backups::plan),

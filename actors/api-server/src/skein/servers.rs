@@ -148,6 +148,11 @@ fn exposed(facts: &Facts, caller: Caller) -> RotatedJson {
             "give the store new credentials, and run `skein backup setup --to {store}` with them"
         ));
     }
+    if facts.collector().is_some_and(|collector| collector.app.is_none()) {
+        rotated
+            .notes
+            .push("if the collector has a key, replace it, and run `skein telemetry set` with it".to_owned());
+    }
     if facts.token(caller.token).is_some_and(|token| token.name == OPERATOR_TOKEN_NAME) {
         rotated.notes.push(format!(
             "your token is also in operator.token on a server: make another with `skein tokens create --operator`, then \
