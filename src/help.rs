@@ -11,7 +11,7 @@ pub(crate) const GROUPS: [(&str, &str); 8] = [
     ("Reach an app", "curl open endpoint ssh console proxy"),
     ("See what happens", "status dashboard top logs explain traces trace checks snapshot chaos"),
     ("Addresses and networks", "ips certs services egress networks policies wireguard dig"),
-    ("Clusters on servers", "server node backup keys login logout context"),
+    ("Clusters on servers", "server node backup telemetry keys login logout context"),
     ("Organizations and access", "orgs tokens"),
     ("About this binary", "regions platform version completions man"),
 ];

@@ -66,6 +66,7 @@ mod snapshot;
 mod ssh;
 mod status;
 mod steps;
+mod telemetry;
 mod text;
 mod tokens;
 mod top;
@@ -132,6 +133,9 @@ enum Verb {
     /// Backups of the cluster: setup, create, list, verify, restore, forget
     #[command(subcommand, visible_alias = "backups")]
     Backup(backup::BackupCommand),
+    /// The collector of spans, logs and metrics: set, unset, status
+    #[command(subcommand)]
+    Telemetry(telemetry::TelemetryCommand),
     /// The cluster's own keys: rotate
     #[command(subcommand)]
     Keys(keys::KeysCommand),
@@ -347,6 +351,7 @@ fn run(verb: Verb, ctx: &Ctx) -> anyhow::Result<ExitCode> {
         Verb::Deploy(_)
         | Verb::Backup(_)
         | Verb::Keys(_)
+        | Verb::Telemetry(_)
         | Verb::Logs(_)
         | Verb::Open(_)
         | Verb::Proxy(_)
@@ -420,6 +425,7 @@ async fn call(verb: Verb, ctx: &Ctx) -> anyhow::Result<()> {
         }
         Verb::Login(args) => server::log_in(&args.place, args.name, ctx).await,
         Verb::Backup(command) => backup::run(command, ctx).await,
+        Verb::Telemetry(command) => telemetry::run(command, ctx).await,
         Verb::Keys(command) => keys::run(command, ctx).await,
         Verb::Logs(args) => logs::run(args, ctx).await,
         Verb::Open(args) => open::run(args, ctx).await,

@@ -26,6 +26,7 @@ fn check_command(words: &[String]) -> anyhow::Result<()> {
         Verb::Deploy(_)
         | Verb::Backup(_)
         | Verb::Keys(_)
+        | Verb::Telemetry(_)
         | Verb::Secrets(_)
         | Verb::Volumes(_)
         | Verb::Images(_)

@@ -10,6 +10,7 @@ use skein_testbed::trace::render;
 
 use super::ctx::Ctx;
 use super::out;
+use super::telemetry::where_traces_are;
 
 /// How long to wait for a complete trace, in milliseconds. Its spans come from several nodes.
 const WAIT_MS: u64 = 5_000;
@@ -29,7 +30,7 @@ pub(crate) async fn run(args: TraceArgs, ctx: &Ctx) -> anyhow::Result<ExitCode> 
     }
     let trace = match client.trace(&id, Some(WAIT_MS)).await {
         Ok(trace) => trace,
-        Err(CallError::Refused { status: 404, error, .. }) => bail!("{error}"),
+        Err(CallError::Refused { status: 404, error, .. }) => bail!(where_traces_are(&client, error).await?),
         Err(error) => return Err(error.into()),
     };
     if ctx.json {

@@ -14,6 +14,7 @@ use skein_model::machine::GoDuration;
 
 use super::ctx::Ctx;
 use super::out;
+use super::telemetry::where_traces_are;
 
 /// The arguments of `skein traces`.
 #[derive(Debug, Args)]
@@ -48,9 +49,10 @@ pub(crate) async fn run(args: TracesArgs, ctx: &Ctx) -> anyhow::Result<ExitCode>
         min_ms: args.slower_than.unwrap_or(0),
         limit: Some(args.limit),
     };
-    let traces = match ctx.client()?.traces(&filter).await {
+    let client = ctx.client()?;
+    let traces = match client.traces(&filter).await {
         Ok(traces) => traces,
-        Err(CallError::Refused { status: 404, error, .. }) => bail!("{error}"),
+        Err(CallError::Refused { status: 404, error, .. }) => bail!(where_traces_are(&client, error).await?),
         Err(error) => return Err(error.into()),
     };
     if ctx.json {

@@ -42,6 +42,9 @@ pub(crate) struct ServerArgs {
     /// The UDP port of the private network
     #[arg(long, value_name = "PORT", default_value_t = 51820, value_parser = port())]
     pub(super) wireguard_port: u16,
+    /// A collector outside the cluster for the telemetry of all servers, as with `skein telemetry set`
+    #[arg(long, value_name = "URL", value_parser = crate::telemetry::outside_url)]
+    pub(super) otlp: Option<String>,
     #[command(flatten)]
     pub(super) binary: BinaryArg,
     /// Prints what the command would do, and changes nothing

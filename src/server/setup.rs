@@ -27,7 +27,7 @@ use super::ssh::{Helper, Server};
 use crate::contexts::Contexts;
 use crate::ctx::Ctx;
 use crate::out::{self, Confirmed};
-use crate::{backup, login};
+use crate::{backup, login, telemetry};
 
 const DEFAULT_BACKUPS: &str = "/var/backups/skein";
 /// How long the cluster may take to see a node that is ready, with its address for the API.
@@ -100,9 +100,12 @@ impl<'a> Setup<'a> {
             "wait until the node is ready".to_owned(),
         ];
         out::data(&format!("unless {} has its node already, this would:", self.args.destination))?;
+        let collector =
+            self.args.otlp.as_ref().map(|url| format!("send the telemetry of all nodes to {url}"));
         steps
             .iter()
             .chain(more)
+            .chain(&collector)
             .zip(1..)
             .try_for_each(|(step, number)| out::data(&format!("{number}. {step}")))
     }
@@ -166,6 +169,16 @@ impl<'a> Setup<'a> {
             ));
         }
         describe_two_servers(client).await?;
+        self.print_records(ctx, client, name).await?;
+        match &self.args.otlp {
+            Some(url) => telemetry::set_outside(client, url)
+                .await
+                .context("the server is ready, but its collector is not"),
+            None => Ok(()),
+        }
+    }
+
+    async fn print_records(&self, ctx: &Ctx, client: &Client, name: &NodeName) -> anyhow::Result<()> {
         let domain = client.status().await?.base_domain;
         let record = |name: &str, ip: IpAddr| {
             [name.to_owned(), if ip.is_ipv4() { "A" } else { "AAAA" }.into(), ip.to_string()]
