@@ -11,6 +11,7 @@ use super::ctx::Ctx;
 use super::out::{self, Table};
 use super::{ips, machines};
 use crate::app_arg::OptionalApp;
+use crate::telemetry::CollectorReport;
 
 /// The arguments of `skein status`.
 #[derive(Debug, Args)]
@@ -34,9 +35,13 @@ pub(crate) async fn run(args: StatusArgs, ctx: &Ctx) -> anyhow::Result<()> {
 async fn print_cluster(client: &Client, ctx: &Ctx) -> anyhow::Result<()> {
     let status = client.status().await?;
     let nodes = client.nodes().await?;
+    let report =
+        if status.operator { CollectorReport::ask(client).await? } else { CollectorReport::default() };
     if ctx.json {
         let apps = client.urls().optional().await?.unwrap_or_default();
-        return out::json(&serde_json::json!({ "status": status, "nodes": nodes, "apps": apps }));
+        return out::json(
+            &serde_json::json!({ "status": status, "nodes": nodes, "apps": apps, "collectors": report.collectors }),
+        );
     }
     out::data(&format!(
         "skein {}, cluster {}, {} isolation, seen from {} in {}\n",
@@ -50,6 +55,7 @@ async fn print_cluster(client: &Client, ctx: &Ctx) -> anyhow::Result<()> {
         out::note(&format!("the certificate of {hostname} ({owner}) ends on {expires_at}; {next}"));
     }
     status.backup_trouble.iter().for_each(|trouble| out::note(&format!("backups: {trouble}")));
+    report.warn();
     Ok(())
 }
 

@@ -7,6 +7,7 @@ use tokio::task::JoinSet;
 
 use crate::ctx::Ctx;
 use crate::out::{self, Table};
+use crate::telemetry::CollectorReport;
 
 /// The smallest MTU that links between servers may have.
 const MIN_MTU: u16 = 1_280;
@@ -39,12 +40,16 @@ pub(super) async fn run(client: &Client, ctx: &Ctx) -> anyhow::Result<()> {
         }
     }
     changes.extend(links.iter().flat_map(advice));
+    let report = CollectorReport::ask(client).await?;
     if ctx.json {
-        out::json(&serde_json::json!({ "links": links, "changes": changes }))?;
+        out::json(
+            &serde_json::json!({ "links": links, "changes": changes, "collectors": report.collectors }),
+        )?;
     } else {
         table(&links).print()?;
         links.iter().filter_map(loss_warning).for_each(|warning| out::note(&warning));
         links.iter().filter_map(untested_warning).for_each(|warning| out::note(&warning));
+        report.warn();
         changes.iter().for_each(|change| out::note(change));
     }
     ensure!(changes.is_empty(), "the network between the nodes is not in order");

@@ -88,6 +88,9 @@ impl EmbeddedCluster {
                 Ok(testbed) => {
                     let faults = TracedFaults::new(&testbed, &otlp)?;
                     let api_proxy = ApiProxy::serve(&testbed, faults.router())?;
+                    if !otlp.is_empty() {
+                        super::report::warn_of_collectors(&testbed.describe()).await?;
+                    }
                     return Ok(Self { testbed, faults, _api_proxy: api_proxy });
                 }
             }
