@@ -31,6 +31,9 @@ pub(crate) struct TracesArgs {
     /// Only traces that took at least this long, such as 500ms or 2s
     #[arg(long, value_name = "TIME", value_parser = milliseconds)]
     slower_than: Option<u64>,
+    /// Also the traces that apps make of their health checks
+    #[arg(long)]
+    checks: bool,
     /// The number of traces; the newest ones
     #[arg(short = 'n', long, value_name = "N", default_value_t = 20)]
     limit: usize,
@@ -46,6 +49,7 @@ pub(crate) async fn run(args: TracesArgs, ctx: &Ctx) -> anyhow::Result<ExitCode>
         app: args.app.map(|app| app.to_string()),
         kind: args.kind.map(|kind| kind.to_ascii_lowercase()),
         failed: args.errors,
+        checks: args.checks,
         min_ms: args.slower_than.unwrap_or(0),
         limit: Some(args.limit),
     };
@@ -58,7 +62,7 @@ pub(crate) async fn run(args: TracesArgs, ctx: &Ctx) -> anyhow::Result<ExitCode>
     if ctx.json {
         out::json(&traces)?;
     } else if traces.is_empty() {
-        out::note("no such trace has been collected; spans take about a second to arrive");
+        out::note("no such trace has been collected");
     } else {
         let mut table = out::Table::new(&["TRACE", "BEGAN", "TOOK", "KIND", "APP", "WHAT"]);
         traces.iter().for_each(|trace| table.row(row(trace)));

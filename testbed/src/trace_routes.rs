@@ -13,6 +13,7 @@ use serde::Deserialize;
 use skein_api_client::{CallError, Client};
 use skein_api_types::trace::TraceFilter;
 use skein_model::event::TraceKind;
+use tokio::task::JoinSet;
 
 use crate::api_proxy::{is_operator, refusal};
 use crate::otlp::Viewer;
@@ -21,6 +22,7 @@ use crate::testbed::Testbed;
 /// The longest time that a caller can wait for a trace.
 const MAX_WAIT: Duration = Duration::from_secs(60);
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(crate) fn router(testbed: Testbed) -> Router {
     Router::new()
@@ -65,7 +67,19 @@ async fn list(
     if filter.kind.as_deref().is_some_and(|kind| !kinds.contains(&kind)) {
         return refusal(StatusCode::BAD_REQUEST, &format!("kind is one of {}", kinds.join(", ")));
     }
+    flush_nodes(&testbed).await;
     Json(testbed.traces().list(&viewer, &filter)).into_response()
+}
+
+/// Fetches the spans of the requests that were answered a moment ago.
+async fn flush_nodes(testbed: &Testbed) {
+    let mut calls = JoinSet::new();
+    for api in testbed.nodes().iter().filter_map(|node| node.api()) {
+        calls.spawn(testbed.client(api, FLUSH_TIMEOUT).flush_spans().into_future());
+    }
+    for error in calls.join_all().await.into_iter().filter_map(Result::err) {
+        tracing::debug!(%error, "the list of traces may lack the latest ones of a node");
+    }
 }
 
 #[derive(Deserialize)]

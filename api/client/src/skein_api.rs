@@ -322,6 +322,7 @@ impl Client {
         let mut path = path!("/skein/v1/testbed/traces?failed={}&min_ms={}", filter.failed, filter.min_ms);
         path.extend(filter.app.as_ref().map(|app| path!("&app={}", app)));
         path.extend(filter.kind.as_ref().map(|kind| path!("&kind={}", kind)));
+        path.extend(filter.checks.then_some("&checks=true"));
         path.extend(filter.limit.map(|limit| path!("&limit={}", limit)));
         self.get(&path)
     }

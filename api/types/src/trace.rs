@@ -95,6 +95,8 @@ pub struct TraceFilter {
     /// Only traces with a span that has failed.
     pub failed: bool,
     pub min_ms: u64,
+    /// Also the traces that apps have made of their health checks.
+    pub checks: bool,
     pub limit: Option<usize>,
 }
 

@@ -23,6 +23,9 @@ pub const UNLOGGED_LINE_TARGET: &str = "skein::line::unlogged";
 /// The target of an event that stands for a line beyond the rate of collectors too.
 pub const DROPPED_LINE_TARGET: &str = "skein::line::dropped";
 
+/// The `User-Agent` of health checks.
+pub const CHECK_AGENT: &str = "skein-check";
+
 /// The name of the event of a span for each of its causes.
 pub const CAUSE_EVENT: &str = "cause";
 

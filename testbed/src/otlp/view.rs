@@ -70,6 +70,11 @@ impl Viewer {
                 .app
                 .as_deref()
                 .is_none_or(|wanted| spans.iter().any(|span| app_of(span) == Some(wanted)))
+            && (filter.checks
+                || !spans
+                    .iter()
+                    .min_by_key(|span| (span.parent_span_id.is_some(), span.sent_by.is_some()))
+                    .is_some_and(|root| is_check(root)))
             && (failed || !filter.failed)
             && duration_ns / 1_000_000 >= filter.min_ms;
         is_match.then(|| TraceSummary {
@@ -83,6 +88,15 @@ impl Viewer {
             causes: first.links.iter().filter_map(|link| link.cause.clone()).collect(),
         })
     }
+}
+
+/// A health check does not pass the proxy, so its trace begins with a span of the app.
+fn is_check(span: &SpanJson) -> bool {
+    // Many SDKs still use the former name of the attribute.
+    let agent = span.text(attr::USER_AGENT).or_else(|| span.text("http.user_agent"));
+    span.sent_by.is_some()
+        && span.parent_span_id.is_none()
+        && agent.is_some_and(|agent| agent.starts_with(attr::CHECK_AGENT))
 }
 
 fn app_of(span: &SpanJson) -> Option<&str> {

@@ -117,6 +117,30 @@ fn app_cannot_speak_for_another_and_an_organization_sees_only_its_own_spans() {
 }
 
 #[test]
+fn health_checks_are_listed_only_on_request() {
+    let (cluster, _collector) = up(&["--regions", "iad", "--no-demo"]);
+    let (_, sdk) = Sdk::of_new_app(&cluster);
+    for (trace, agent) in (1..).zip([
+        ("user_agent.original", "skein-check"),
+        ("http.user_agent", "skein-check"),
+        ("http.user_agent", "curl"),
+    ]) {
+        assert_eq!(sdk.send(message(trace, "GET", &[agent])).status, 200);
+    }
+    let count = |more: &[&str]| {
+        cluster
+            .skein_json(&[&["traces", "--kind", "other", "--json"], more].concat())
+            .as_array()
+            .unwrap()
+            .len()
+    };
+    eventually("all are listed", TIMEOUT, || {
+        Some(count(&["--checks"])).filter(|count| *count == 3).ok_or(())
+    });
+    assert_eq!(count(&[]), 1);
+}
+
+#[test]
 fn bad_messages_a_flood_and_a_stalled_collector_are_counted_and_fail_no_request() {
     crate::support::run_with_load();
     let (cluster, collector) = up(&["--regions", "iad"]);

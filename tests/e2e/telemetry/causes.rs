@@ -53,8 +53,18 @@ fn request_around_a_killed_node_leads_to_the_fault() {
 #[test]
 fn request_around_a_cut_link_leads_to_the_fault() {
     let (cluster, collector) = up(&["--regions", "iad,lhr,nrt"]);
+    Request::get(cluster.dedicated_endpoint("hello", "iad-1"), "/")
+        .header("fly-force-region", "lhr")
+        .expect_success();
+    collector.span("the span that goes to a node", |span| {
+        span.name == "backhaul" && span.get("peer.service") == "lhr-1"
+    });
     inject(&cluster, "partition iad lhr");
     let request = follow(&cluster, &collector, &["node suspect", "node dead"], "partition iad lhr");
+    assert!(request.get("skein.cause").contains("the fault `partition iad lhr`"), "{request:?}");
+    collector.span("the span that goes to the app", |span| {
+        span.trace == request.trace && span.get("peer.service") == "hello"
+    });
     let tree = cluster.skein(&["trace", &request.trace]).expect_success();
     assert!(tree.contains("cause: ") && tree.contains("the fault `partition iad lhr`"), "{tree}");
     let faults = cluster.skein_json(&["traces", "--kind", "Fault", "--json"]);

@@ -124,7 +124,7 @@ impl Prober {
         let mut request = http::Request::builder()
             .method(method.as_str())
             .uri(path.as_str())
-            .header(http::header::USER_AGENT, "skein-check");
+            .header(http::header::USER_AGENT, skein_model::attr::CHECK_AGENT);
         if !headers.iter().any(|header| header.name.eq_ignore_ascii_case("host")) {
             request = request.header(http::header::HOST, address.to_string());
         }
