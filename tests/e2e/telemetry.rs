@@ -2,6 +2,7 @@
 
 mod apps;
 mod causes;
+mod collectors;
 mod events;
 mod signals;
 
