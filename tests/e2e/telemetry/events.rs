@@ -35,6 +35,8 @@ const LASTING: &[&str] = &[
 /// And of each kind that is over by itself.
 const MOMENTARY: &[&str] =
     &["crash hello lhr", "crash-actor lhr-1 dns", "clone lhr-1", "restart lhr-1", "restore lhr-1"];
+/// And of each kind that needs Machines with networks of their own.
+const BETWEEN_APPS: &[&str] = &["refuse hello outside", "reset hello outside"];
 
 #[test]
 fn each_kind_of_fault_has_a_trace() {
@@ -43,7 +45,7 @@ fn each_kind_of_fault_has_a_trace() {
     let kind = |fault: &str| fault.split(' ').next().unwrap().to_owned();
     let forms = cluster.api("GET", "/skein/v1/testbed/faults/forms").expect_success().json();
     let kinds: BTreeSet<_> = forms.as_array().unwrap().iter().map(|form| kind(&json_string(form))).collect();
-    assert_eq!(kinds, LASTING.iter().chain(MOMENTARY).map(|fault| kind(fault)).collect());
+    assert_eq!(kinds, LASTING.iter().chain(MOMENTARY).chain(BETWEEN_APPS).map(|fault| kind(fault)).collect());
 
     let injection = |fault: &str| {
         let span = collector.event("fault injection", &format!("Injected: {} ", kind(fault)));
@@ -67,6 +69,16 @@ fn each_kind_of_fault_has_a_trace() {
     let injections: Vec<_> = MOMENTARY.iter().map(|fault| injection(fault)).collect();
     let restart = collector.event("actor restart", "");
     assert!(restart.links.contains(&injections[1].id), "{restart:?}");
+}
+
+#[test]
+fn faults_of_connections_between_apps_have_traces() {
+    require!(root);
+    let (cluster, collector) = up(&["--regions", "iad", "--isolation", "netns"]);
+    for fault in BETWEEN_APPS {
+        inject(&cluster, fault);
+        assert!(!collector.event("fault injection", &format!("Injected: {fault}")).failed);
+    }
 }
 
 #[test]
