@@ -53,8 +53,11 @@ fn metric(family: &MetricFamily, period: Period) -> Metric {
     }
 }
 
+/// On the way to Prometheus, the resource becomes the label `instance`, and a collector refuses a point that has one of
+/// its own. So that gets the name which Prometheus gives it after such a conflict.
 fn labels(sample: &Sample) -> Vec<KeyValue> {
-    sample.get_label().iter().map(|label| pair(label.name(), label.value().to_owned())).collect()
+    let key = |name| if name == "instance" { "exported_instance" } else { name };
+    sample.get_label().iter().map(|label| pair(key(label.name()), label.value().to_owned())).collect()
 }
 
 fn number(sample: &Sample, value: f64, period: Period) -> NumberDataPoint {
@@ -115,5 +118,12 @@ mod tests {
             (point.count, point.sum, &point.attributes[..]),
             (3, Some(3_600.0), &[pair("app", "shop")][..])
         );
+    }
+
+    #[test]
+    fn label_of_a_machine_does_not_conflict_with_the_resource() {
+        let mut families = Families::default();
+        families.gauges("up", "", [(vec![("instance", "3d8d".to_owned())], 1.0)]);
+        assert_eq!(labels(&families.all()[0].get_metric()[0]), [pair("exported_instance", "3d8d")]);
     }
 }
