@@ -86,10 +86,9 @@ impl CollectorWatch {
     /// Gives the exporter the collector that the cluster store has now.
     ///
     /// # Errors
-    /// When this node can't decrypt its headers, or start a thread.
-    pub async fn update(&self) -> anyhow::Result<()> {
-        let this = self.clone();
-        tokio::task::spawn_blocking(move || this.apply()).await?.context("use the cluster's collector")
+    /// When this node can't decrypt its headers.
+    pub fn update(&self) -> anyhow::Result<()> {
+        self.apply().context("use the cluster's collector")
     }
 
     fn wanted(&self) -> Applied {
@@ -130,7 +129,7 @@ impl CollectorWatch {
         let following = async {
             loop {
                 let wanted = self.wanted();
-                let updated = self.update().await.map_err(|error| format!("{error:#}"));
+                let updated = self.update().map_err(|error| format!("{error:#}"));
                 progress::record(&updated);
                 if updated.is_err() {
                     // After a replacement of the keys, the node may get the new one later than the fact.

@@ -107,7 +107,7 @@ impl Node {
         let data_key = cluster.identity.data_key().clone();
         let collector =
             CollectorWatch::new(name.clone(), exporter.clone(), cluster.cluster_store.clone(), data_key);
-        if let Err(error) = collector.update().await {
+        if let Err(error) = collector.update() {
             tracing::warn!(error = format!("{error:#}"), "the node starts without the cluster's collector");
         }
         let events = Events::start(name.clone(), cluster.cluster_store.watch(), exporter, &prepared.data_dir);

@@ -1,7 +1,4 @@
 //! The handle with which a process sends events, finished spans, lines of Machines and metrics to its collectors.
-//!
-//! Encoding and sending takes milliseconds. On a host with few cores, a thread of normal priority would delay the
-//! proxy for that time. So all of it runs on threads of the lowest priority, which run when the proxy is idle.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -26,8 +23,6 @@ use crate::metrics::{self, Period};
 use crate::records::{self, Attributes, Span, pair};
 use crate::resource::OwnResource;
 use crate::tracer::LazyProcessor;
-
-const LOWEST_PRIORITY: i32 = 19;
 
 /// Clones share their queues. Only [`Self::flush`] and [`Self::finish`] wait for a collector.
 #[derive(Debug, Clone)]
@@ -54,24 +49,6 @@ impl Drop for ExporterParts {
     }
 }
 
-fn lower_priority() {
-    // If the priority cannot be set, the export still works but delays the proxy more.
-    let _result = rustix::process::setpriority_process(None, LOWEST_PRIORITY);
-}
-
-/// Runs `start` on a thread of the lowest priority, which the threads that it starts inherit.
-fn with_lowest_priority<T: Send>(start: impl FnOnce() -> anyhow::Result<T> + Send) -> anyhow::Result<T> {
-    let start = || {
-        lower_priority();
-        start()
-    };
-    std::thread::scope(|scope| {
-        let starting =
-            std::thread::Builder::new().spawn_scoped(scope, start).context("start a thread for telemetry")?;
-        starting.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
-    })
-}
-
 impl Exporter {
     pub(crate) fn start(
         environment: Environment,
@@ -81,7 +58,7 @@ impl Exporter {
         let runtime = Builder::new_multi_thread()
             .worker_threads(1)
             .thread_name("telemetry")
-            .on_thread_start(lower_priority)
+            .on_thread_start(crate::priority::lower_own)
             .enable_all()
             .build()
             .context("start the runtime for telemetry")?;
@@ -106,16 +83,16 @@ impl Exporter {
     fn follow_collectors(&self) -> anyhow::Result<()> {
         let ExporterParts { environment, resource, forwarder, processor, takes_spans, .. } = &*self.0;
         if self.takes(Signal::Traces) {
-            with_lowest_priority(|| processor.start(&environment.traces, forwarder, resource))?;
+            processor.start(&environment.traces, forwarder, resource)?;
         }
         takes_spans.store(self.takes(Signal::Traces), Ordering::Relaxed);
         Ok(())
     }
 
-    /// Replaces the collector of the cluster. Those of the node's own settings stay. Blocks for the start of a thread.
+    /// Replaces the collector of the cluster. Those of the node's own settings stay.
     ///
     /// # Errors
-    /// When the address is not valid, or no thread can be started.
+    /// When the address is not valid.
     pub fn set_shared_collector(&self, shared: Option<SharedCollector>) -> anyhow::Result<()> {
         self.0.resource.set_service_name(shared.as_ref().map(|shared| shared.service_name.as_str()));
         let parse = |SharedCollector { url, headers, app, .. }| {

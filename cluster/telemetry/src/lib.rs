@@ -33,6 +33,7 @@ mod log_queue;
 mod losses;
 mod machine_logs;
 mod metrics;
+mod priority;
 mod receiver;
 mod records;
 mod resource;

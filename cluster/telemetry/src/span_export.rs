@@ -86,6 +86,8 @@ impl Spans {
 
 impl SpanExporter for Spans {
     async fn export(&self, spans: Vec<SpanData>) -> OTelSdkResult {
+        // This is the thread of the SDK's processor, which has no hook for its start.
+        crate::priority::lower_own();
         self.waiting.fetch_sub(spans.len(), Ordering::Relaxed);
         let mut by_app: BTreeMap<Option<String>, Vec<SpanData>> = BTreeMap::new();
         for mut span in spans {

@@ -117,7 +117,7 @@ pub(super) async fn of_node(
         return Ok(response);
     }
     // Just after a change, the answer must not be about the former collector.
-    state.node().collector.update().await.map_err(|error| ApiError::unavailable(format!("{error:#}")))?;
+    state.node().collector.update().map_err(|error| ApiError::unavailable(format!("{error:#}")))?;
     Ok(ok(&state.node().events.exporter().status()))
 }
 
