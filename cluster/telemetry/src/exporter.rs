@@ -195,6 +195,10 @@ impl Exporter {
         let text =
             |key| attributes.iter().find(|(known, _)| *known == key).map(|(_, value)| value.to_string());
         let app = text(attr::APP).unwrap_or_default();
+        if !self.0.forwarder.admit(Signal::Logs, &Source { app: Some(app.clone()), kind: SourceKind::Output })
+        {
+            return;
+        }
         let resource = self.app_resource(&app, text(attr::MACHINE));
         let attributes = records::limited(attributes, &self.0.environment.logs);
         let message = records::logs(resource, records::record(line, clock::unix_us(), attributes));

@@ -117,6 +117,14 @@ impl Forwarder {
         }
     }
 
+    /// Whether an item is worth encoding. If no collector would get it, it is counted as lost.
+    pub(crate) fn admit(&self, signal: Signal, source: &Source) -> bool {
+        let outlets = self.outlets(Collectors::All).into_iter().filter(|outlet| outlet.signal == signal);
+        let losses: Option<Vec<Loss>> = outlets.map(|outlet| outlet.certain_loss(source)).collect();
+        losses.iter().flatten().for_each(|loss| self.losses.add(signal, *loss, 1));
+        losses.is_none()
+    }
+
     /// Counts items that have reached no queue.
     pub(crate) fn count(&self, signal: Signal, loss: Loss, items: usize) {
         for outlet in self.outlets(Collectors::All).iter().filter(|outlet| outlet.signal == signal) {

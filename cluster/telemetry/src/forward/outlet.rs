@@ -101,6 +101,16 @@ impl Outlet {
         self.losses.add(self.signal, loss, items);
     }
 
+    /// Why a further message of the source would be lost. One at a time shows when a collector begins to take the signal.
+    pub(super) fn certain_loss(&self, source: &Source) -> Option<Loss> {
+        let is_unsupported = *self.last_result() == Some(LastResult::Unsupported);
+        let queue = self.queue();
+        if is_unsupported && !queue.is_empty() {
+            return Some(Loss::Unsupported);
+        }
+        queue.is_full(source).then_some(Loss::Queue)
+    }
+
     /// Never waits.
     pub(super) fn push(&self, source: &Source, message: Queued) {
         // A collector logs and traces what it receives, and would receive that in turn.

@@ -148,12 +148,16 @@ impl Queue {
         Self { limits, lanes: BTreeMap::new(), throttled_until: None, last_accepted: None, flushed_at: None }
     }
 
+    pub(super) fn is_full(&self, source: &Source) -> bool {
+        self.lanes.get(source).is_some_and(|lane| lane.size >= self.limits.queue_size)
+    }
+
     /// Returns the number of items that were dropped for want of room.
     pub(super) fn push(&mut self, source: &Source, message: Queued) -> usize {
-        let lane = self.lanes.entry(source.clone()).or_default();
-        if lane.size >= self.limits.queue_size {
+        if self.is_full(source) {
             return message.items;
         }
+        let lane = self.lanes.entry(source.clone()).or_default();
         lane.insert(source, lane.messages.len(), message);
         self.shrink()
     }

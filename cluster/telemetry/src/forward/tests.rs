@@ -95,10 +95,14 @@ fn full_lane_and_refused_batch_cost_no_other_app() {
     let (forwarder, _runtime) = start(&[(ENDPOINT, &collector.url), HTTP, limits[0], limits[1]]);
 
     (0..10).for_each(|_| push(&forwarder, Signal::Logs, "loud"));
+    let admit = |app: &str| {
+        forwarder.admit(Signal::Logs, &Source { app: Some(app.into()), kind: SourceKind::Output })
+    };
+    assert_eq!([admit("loud"), admit("quiet")], [false, true]);
     push(&forwarder, Signal::Logs, "quiet");
     attempt(&forwarder);
 
-    assert_eq!(lost(&forwarder), "queue 27collector 3");
+    assert_eq!(lost(&forwarder), "queue 28collector 3");
     assert_eq!(Vec::from_iter(collector.requests().iter().map(|request| request.body())), [REQUEST; 2]);
 }
 
