@@ -235,7 +235,14 @@ mod scenario_of_the_library_survives {
     macro_rules! tests {
         ($($name:ident)*) => { $(#[test] fn $name() { assert_survives(stringify!($name)); })* };
     }
-    tests!(node_dies half_an_answer missed_deploy two_tenants lasting_deadlock cloned_server stale_edge bad_deploy death_in_a_deploy closed_laptop database_restarts);
+    tests!(node_dies half_an_answer missed_deploy two_tenants lasting_deadlock cloned_server stale_edge bad_deploy death_in_a_deploy closed_laptop);
+
+    /// It limits the time that a node takes to restart.
+    #[test]
+    fn database_restarts() {
+        crate::support::run_alone();
+        assert_survives("database_restarts");
+    }
 
     fn assert_survives(test: &str) {
         run_with_load();
