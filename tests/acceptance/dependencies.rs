@@ -4,8 +4,8 @@ use std::fs;
 
 use crate::install::{node_project, python_packages};
 use crate::support::cluster::{COMMAND_TIMEOUT, TestEnvironment};
-use crate::support::load::run_with_load;
 use crate::support::process::run;
+use crate::support::run_with_load;
 use crate::support::skipped;
 
 const POSTGRES: &str = include_str!("../../examples/orders/db/fly.toml");
