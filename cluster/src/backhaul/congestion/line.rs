@@ -135,21 +135,22 @@ impl Line {
                 reader: None,
             })
         }));
-        let issued = rcgen::generate_simple_self_signed(["line".to_owned()]).unwrap();
-        let key = PrivatePkcs8KeyDer::from(issued.signing_key.serialize_der());
-        let mut server = ServerConfig::with_single_cert(vec![issued.cert.der().clone()], key.into()).unwrap();
+        // Signatures of ECDSA differ in length, and a byte more changes which packets a policer drops.
+        let pair = rcgen::KeyPair::generate_for(&rcgen::PKCS_ED25519).unwrap();
+        let mut params = rcgen::CertificateParams::new(["line".to_owned()]).unwrap();
+        params.serial_number = Some(1.into());
+        let certificate = params.self_signed(&pair).unwrap();
+        let key = PrivatePkcs8KeyDer::from(pair.serialize_der());
+        let mut server = ServerConfig::with_single_cert(vec![certificate.der().clone()], key.into()).unwrap();
         Arc::get_mut(&mut server.transport).unwrap().stream_receive_window((8u32 << 20).into());
         let mut roots = rustls::RootCertStore::empty();
-        roots.add(issued.cert.der().clone()).unwrap();
+        roots.add(certificate.der().clone()).unwrap();
         let endpoints = [0, 1].map(|side| {
             let socket = Arc::new(Socket { side, directions: Arc::clone(&directions) });
-            Endpoint::new_with_abstract_socket(
-                EndpointConfig::default(),
-                Some(server.clone()),
-                socket,
-                Arc::new(TokioRuntime),
-            )
-            .unwrap()
+            let mut config = EndpointConfig::default();
+            config.rng_seed(Some([side as u8; 32]));
+            Endpoint::new_with_abstract_socket(config, Some(server.clone()), socket, Arc::new(TokioRuntime))
+                .unwrap()
         });
         Self { directions, endpoints, client: ClientConfig::with_root_certificates(Arc::new(roots)).unwrap() }
     }
