@@ -63,7 +63,8 @@ fn hanging_or_interrupted_release_command_changes_nothing() {
 
 #[test]
 fn flood_of_log_lines_is_bounded_on_disk_and_in_the_answer() {
-    crate::support::run_with_load();
+    // A debug build needs a whole core for a million lines, each of which is exported or counted.
+    crate::support::run_alone();
     let cluster = Cluster::up(&["--regions", "iad"]);
     let script = r"yes 0123456789012345678901234567890123456789 | head -c 40000000; printf '\377\000 odd\r\nlast\n'; exec sleep 1000";
     let body = json!({"config": {"init": {"exec": ["sh", "-c", script]}}}).to_string();
