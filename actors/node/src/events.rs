@@ -86,7 +86,7 @@ impl Events {
         &self.0.exporter
     }
 
-    /// Sends the spans of the requests that have ended, and whatever else waits.
+    /// Sends the spans of the requests that have ended, and all other queued telemetry.
     pub async fn flush(&self, to: Collectors) {
         let passed_on = self.0.follow_ups.passed_on();
         let mut followed_up = self.0.followed_up.subscribe();

@@ -101,7 +101,7 @@ async fn link_shares_a_policer_with_ordinary_cubic() {
         let flow = connect(&line).await;
         let rival = line.connect(TransportConfig::default()).await;
         let (own, other) = tokio::join!(flow.download(12), rival.download(12));
-        // A tenth is what a link promises. At 80 ms, the share depends much on the first losses.
+        // `bench wan` requires a tenth too. At 80 ms, the share depends much on the first losses.
         assert!(own.min(other) > CLEAN.mbit / 10.0, "{own} and {other} at {rtt_ms} ms");
         assert!(flow.loss() < rival.loss() + 0.08, "{} and {} at {rtt_ms} ms", flow.loss(), rival.loss());
     }

@@ -229,7 +229,7 @@ impl Outlet {
         );
     }
 
-    /// Logs what is left at the end of the process, when nobody reads a counter any more.
+    /// Logs the number of unsent items at the end of the process, when `/metrics` is no longer served.
     pub(super) fn log_remainder(&self) {
         if !self.is_idle() {
             let waiting: usize = self.queue().drain().iter().map(|(_, message)| message.items).sum();
