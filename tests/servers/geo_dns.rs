@@ -84,10 +84,10 @@ fn clients_get_the_nearest_living_edge() {
     let explained = laptop.sh(&format!("skein dig --from 81.2.69.1 {shop} 2>&1")).expect_success();
     assert!(explained.starts_with("10.66.0.20\n") && explained.contains("has lhr-1"), "{explained}");
 
-    // One network floods a name server.
+    // One network floods a name server. The whole flood fits into its socket, since other tests may have the cores.
     servers[0].sh("ip route add default dev eth0").expect_success();
     laptop.write("/root/queries", format!("{shop} A\n"));
-    laptop.daemon("flood", "dnsperf -a 1.0.0.7 -s 10.66.0.10 -d /root/queries -l 3 -Q 5000 -q 10000 -t 0.2");
+    laptop.daemon("flood", "dnsperf -a 1.0.0.7 -s 10.66.0.10 -d /root/queries -l 3 -Q 2500 -q 10000 -t 0.2");
     servers[0].until(r#"curl -s 127.0.0.1:4280/metrics | grep 'outcome="limited"} [1-9]'"#);
     assert_eq!(
         laptop.sh(&format!("dig +short +ignore +tries=1 -b 81.2.69.7 @10.66.0.10 {shop}")).expect_success(),

@@ -7,6 +7,7 @@ use std::os::fd::AsRawFd as _;
 use std::sync::Arc;
 use std::time::Duration;
 
+use nix::sys::socket::{setsockopt, sockopt};
 use socket_keeper::KeptSockets;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, Interest};
 use tokio::net::{TcpListener, UdpSocket};
@@ -28,6 +29,9 @@ const MAX_NETWORK_CONNECTIONS: usize = 16;
 const MAX_BIND_TRIES: usize = 16;
 /// The pause after a socket error, so that a lasting error does not use a whole core.
 const ERROR_DELAY: Duration = Duration::from_millis(50);
+/// Room for about 10,000 queries. The kernel drops what does not fit whoever has sent it, and with its default a flood
+/// from one network would cost the others their queries whenever the node is busy for 50 ms.
+const RECEIVE_BUFFER_BYTES: usize = 4 << 20;
 
 /// The sockets of one port, for UDP and TCP.
 #[derive(Debug)]
@@ -54,6 +58,9 @@ impl Sockets {
                 .bind(socket_keeper::Transport::Udp, bound, std::net::UdpSocket::bind)
                 .inspect_err(|_| kept.close(socket_keeper::Transport::Tcp, bound))?;
             batch::report_destinations(&udp)?;
+            // Only root may exceed `net.core.rmem_max`.
+            setsockopt(&udp, sockopt::RcvBufForce, &RECEIVE_BUFFER_BYTES)
+                .or_else(|_| setsockopt(&udp, sockopt::RcvBuf, &RECEIVE_BUFFER_BYTES))?;
             tcp.set_nonblocking(true)?;
             udp.set_nonblocking(true)?;
             Ok(Self { udp, tcp })
@@ -207,4 +214,23 @@ impl Dns {
 fn take_message(received: &mut Vec<u8>) -> Option<Vec<u8>> {
     let end = 2 + usize::from(u16::from_be_bytes(*received.first_chunk()?));
     (end <= received.len()).then(|| received.drain(..end).skip(2).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn burst_of_queries_waits_for_a_busy_node() {
+        // The default buffer holds 256, and any user may double it.
+        const BURST: usize = 400;
+        let sockets = Sockets::bind("127.0.0.1:0".parse().unwrap()).unwrap();
+        let client = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
+        for _ in 0..BURST {
+            client.send_to(&[0; 40], sockets.local_addr().unwrap()).unwrap();
+        }
+        sockets.udp.set_nonblocking(false).unwrap();
+        sockets.udp.set_read_timeout(Some(IDLE_TIMEOUT)).unwrap();
+        assert_eq!((0..BURST).take_while(|_| sockets.udp.recv(&mut [0; 40]).is_ok()).count(), BURST);
+    }
 }
