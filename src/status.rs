@@ -146,6 +146,7 @@ mod tests {
             registry: "leader".into(),
             trouble: None,
             disk: None,
+            room: None,
             edge: None,
             build: Build::from_record("0.4.0 3", 3),
             machines: 2,

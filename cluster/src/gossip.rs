@@ -39,6 +39,7 @@ use skein_model::disk::DiskReport;
 use skein_model::edges::EdgeReport;
 use skein_model::key::NodeRecord;
 use skein_model::record::MachineRecord;
+use skein_model::room::Room;
 use skein_model::{MachineId, NodeNumber};
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -224,6 +225,16 @@ impl Gossip {
     pub fn set_disk(&self, report: DiskReport) -> Result<(), ValueTooLong> {
         let text = entry::to_text(&report)?;
         self.write_report(|own| own.disk.replace(text.clone()) != Some(text));
+        Ok(())
+    }
+
+    /// Publishes what placement has to know of this node.
+    ///
+    /// # Errors
+    /// As [`Self::set_trouble`].
+    pub fn set_room(&self, room: Room) -> Result<(), ValueTooLong> {
+        let text = entry::to_text(&room)?;
+        self.write_report(|own| own.room.replace(text.clone()) != Some(text));
         Ok(())
     }
 

@@ -379,6 +379,7 @@ mod tests {
             registry: "voter".into(),
             trouble: None,
             disk: None,
+            room: None,
             edge: None,
             build: Default::default(),
             machines: 1,

@@ -28,6 +28,7 @@ pub(super) fn node(number: u32, region: &str) -> NodeFacts {
         machines: OrdMap::new(),
         trouble: None,
         disk: None,
+        room: None,
         edge: None,
     }
 }

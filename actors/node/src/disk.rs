@@ -1,4 +1,4 @@
-//! Watches the node's disk, and tells the others how full it is.
+//! Watches the node's disk, and tells the others how full it and the memory are.
 
 use std::io;
 use std::path::PathBuf;
@@ -10,7 +10,8 @@ use skein_cluster::ClusterViewReader;
 use skein_cluster::gossip::Gossip;
 use skein_machine::{LayerWatch, Machines};
 use skein_model::disk::{DiskReport, VolumeSizes};
-use skein_model::facts::{DISKS_LEVEL, Facts};
+use skein_model::facts::{DISKS_LEVEL, Facts, PLACEMENT_LEVEL};
+use skein_model::room::Room;
 use skein_model::{AppId, NodeNumber};
 use skein_progress as progress;
 use skein_storage::cluster_store::ClusterStore;
@@ -47,6 +48,13 @@ impl FreeSpace {
             _ => Self::Enough,
         }
     }
+}
+
+/// What gossip has of this node.
+#[derive(Default)]
+struct Reported {
+    disk: Option<DiskReport>,
+    room: Option<Room>,
 }
 
 #[derive(Clone)]
@@ -97,7 +105,7 @@ impl DiskWatch {
 
     async fn watch_layers(&self, room: watch::Sender<FreeSpace>) {
         let mut layers = LayerWatch::new(self.machines.clone());
-        let mut reported = None;
+        let mut reported = Reported::default();
         loop {
             let checked = self.check(&mut layers, &mut reported, &room).await;
             progress::record(&checked);
@@ -109,21 +117,28 @@ impl DiskWatch {
     async fn check(
         &self,
         layers: &mut LayerWatch,
-        reported: &mut Option<DiskReport>,
+        reported: &mut Reported,
         room: &watch::Sender<FreeSpace>,
     ) -> io::Result<Duration> {
         let disk = layers.check().await?;
         room.send_if_modified(|room| std::mem::replace(room, FreeSpace::on(disk)) != *room);
         let report = DiskReport::new(disk.size, disk.free).with_inodes(disk.inodes, disk.free_inodes);
         // On some file systems the size changes all the time.
-        if reported.is_none_or(|last| last.used_percent != report.used_percent) {
+        if reported.disk.is_none_or(|last| last.used_percent != report.used_percent) {
             if self.cluster_store.state().level() >= DISKS_LEVEL {
                 self.gossip.set_disk(report).map_err(io::Error::other)?;
-                *reported = Some(report);
+                reported.disk = Some(report);
             }
             let data_dir = self.data_dir.clone();
             if let Err(error) = spawn_blocking(move || reserve::create_if_missing(&data_dir)).await? {
                 tracing::warn!(%error, "no disk space could be reserved for a start on a full disk");
+            }
+        }
+        if self.cluster_store.state().level() >= PLACEMENT_LEVEL {
+            let measured = crate::room::measure(disk)?;
+            if reported.room.is_none_or(|last| measured.differs_from(last)) {
+                self.gossip.set_room(measured).map_err(io::Error::other)?;
+                reported.room = Some(measured);
             }
         }
         let is_roomy = disk.has_bytes(QUICKLY_WRITTEN_BYTES) && disk.has_inodes(QUICKLY_CREATED_FILES);

@@ -58,6 +58,7 @@ mod propagate;
 mod public;
 mod readiness;
 mod reserve;
+mod room;
 mod run;
 mod socks;
 mod stall;

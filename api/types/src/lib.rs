@@ -144,6 +144,9 @@ pub struct NodeJson {
     pub trouble: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub disk: Option<skein_model::disk::DiskReport>,
+    /// Absent below format level 5.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub room: Option<skein_model::room::Room>,
     pub machines: usize,
     /// The round trip from the answering node, in milliseconds.
     pub rtt_ms: f64,

@@ -61,6 +61,7 @@ fn node_state(node: u64, machines: impl Iterator<Item = u64>) -> NodeFacts {
     NodeFacts {
         trouble: None,
         disk: None,
+        room: None,
         edge: None,
         record: NodeRecord {
             number: NodeNumber(node as u32 + 1),

@@ -409,6 +409,7 @@ impl Gossiper {
                 let facts = NodeFacts {
                     trouble: None,
                     disk: None,
+                    room: None,
                     edge: None,
                     record: record.clone(),
                     generation: state_version.0,

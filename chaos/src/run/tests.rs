@@ -41,6 +41,7 @@ fn healthy_cluster(at_ms: u64) -> Observation {
             registry: "voter".into(),
             trouble: None,
             disk: None,
+            room: None,
             edge: None,
             build: Default::default(),
             machines: 1,

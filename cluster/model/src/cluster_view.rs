@@ -23,6 +23,7 @@ use crate::key::NodeRecord;
 use crate::machine::{MachineConfig, MachineState};
 use crate::record::MachineRecord;
 use crate::region::RegionCode;
+use crate::room::Room;
 use crate::service::{PublicPort, ServicePorts};
 use crate::tls::Coverage;
 
@@ -43,6 +44,7 @@ pub struct NodeFacts {
     /// The node's own report of why it cannot follow the cluster store or update its cluster view; normally `None`.
     pub trouble: Option<String>,
     pub disk: Option<DiskReport>,
+    pub room: Option<Room>,
     /// The state of its edge; `None` until it has reported one.
     pub edge: Option<EdgeReport>,
 }
@@ -78,6 +80,7 @@ pub struct NodeView {
     /// The node's own report of why it cannot follow the cluster store or update its cluster view; normally `None`.
     pub trouble: Option<String>,
     pub disk: Option<DiskReport>,
+    pub room: Option<Room>,
 }
 
 /// A Machine, as this node sees it.
@@ -264,12 +267,32 @@ fn fold_node(
         };
         machines.insert(*id, Arc::new(view));
     }
-    let NodeFacts { record, generation, version, alive, confirmed, machines: _, trouble, disk, edge: _ } =
-        facts;
+    let NodeFacts {
+        record,
+        generation,
+        version,
+        alive,
+        confirmed,
+        machines: _,
+        trouble,
+        disk,
+        room,
+        edge: _,
+    } = facts;
     let since = prev.and_then(|prev| prev.draining_ms).unwrap_or(now_ms);
     let draining_ms = record.draining.then_some(since);
-    let view =
-        NodeView { record, generation, version, alive, confirmed, machines, draining_ms, trouble, disk };
+    let view = NodeView {
+        record,
+        generation,
+        version,
+        alive,
+        confirmed,
+        machines,
+        draining_ms,
+        trouble,
+        disk,
+        room,
+    };
     next.nodes.insert(number, Arc::new(view));
 }
 

@@ -24,6 +24,8 @@ pub enum GossipKey {
     Edge,
     /// `disk`: a [`crate::disk::DiskReport`], from format level 4.
     Disk,
+    /// `room`: a [`crate::room::Room`], from format level 5.
+    Room,
     /// `m/<Machine id>`: a [`crate::record::MachineRecord`].
     Machine(MachineId),
 }
@@ -39,6 +41,7 @@ impl fmt::Display for GossipKey {
             Self::Node => f.write_str("node"),
             Self::Trouble => f.write_str("trouble"),
             Self::Disk => f.write_str("disk"),
+            Self::Room => f.write_str("room"),
             Self::Edge => f.write_str("edge"),
             Self::Machine(id) => write!(f, "m/{id}"),
         }
@@ -53,6 +56,7 @@ impl FromStr for GossipKey {
             None if text == "node" => Ok(Self::Node),
             None if text == "trouble" => Ok(Self::Trouble),
             None if text == "disk" => Ok(Self::Disk),
+            None if text == "room" => Ok(Self::Room),
             None if text == "edge" => Ok(Self::Edge),
             Some(("m", id)) => id.parse().map(Self::Machine).map_err(|_| unknown()),
             _ => Err(unknown()),

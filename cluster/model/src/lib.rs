@@ -38,6 +38,7 @@ pub mod proxy_header;
 pub mod record;
 pub mod region;
 pub mod relay;
+pub mod room;
 pub mod sampling;
 pub mod service;
 pub mod sixpn;

@@ -78,6 +78,7 @@ mod tests {
         let nodes = (1..).zip(regions).map(|(number, region)| crate::cluster_view::NodeFacts {
             trouble: None,
             disk: None,
+            room: None,
             edge: None,
             record: testing::node(number, region),
             generation: 1,

@@ -20,6 +20,7 @@ fn cluster_view(applied: u64, nodes: &[(u32, u64, bool)]) -> ClusterView {
     let facts = |(number, version, alive): &(u32, u64, bool)| NodeFacts {
         trouble: None,
         disk: None,
+        room: None,
         edge: None,
         record: node(*number),
         generation: 1,

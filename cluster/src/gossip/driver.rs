@@ -358,6 +358,7 @@ impl OwnState {
         let is_current = |key: &str| match key.parse() {
             Ok(GossipKey::Node) => true,
             Ok(GossipKey::Disk) => self.disk.is_some(),
+            Ok(GossipKey::Room) => self.room.is_some(),
             Ok(GossipKey::Edge) => self.edge.is_some(),
             Ok(GossipKey::Trouble) => self.trouble.is_some(),
             Ok(GossipKey::Machine(id)) => {
@@ -378,6 +379,9 @@ impl OwnState {
         }
         if let Some(disk) = &self.disk {
             state.set(GossipKey::Disk.to_string(), disk);
+        }
+        if let Some(room) = &self.room {
+            state.set(GossipKey::Room.to_string(), room);
         }
         if let Some(edge) = &self.edge {
             state.set(GossipKey::Edge.to_string(), edge);

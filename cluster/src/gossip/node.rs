@@ -35,6 +35,7 @@ pub(super) struct OwnState {
     pub(super) trouble: Option<String>,
     pub(super) edge: Option<String>,
     pub(super) disk: Option<String>,
+    pub(super) room: Option<String>,
     pub(super) machines: BTreeMap<MachineId, String>,
     /// Whether an unreadable entry is published, because `skein chaos` injects that fault.
     pub(super) unreadable: bool,

@@ -16,6 +16,7 @@ use skein_model::disk::DiskReport;
 use skein_model::edges::EdgeReport;
 use skein_model::key::{GossipKey, NodeRecord};
 use skein_model::record::MachineRecord;
+use skein_model::room::Room;
 use skein_model::{MachineId, NodeNumber};
 use tokio::time::Instant;
 
@@ -68,6 +69,7 @@ struct KnownNode {
     trouble: Option<String>,
     edge: Option<EdgeReport>,
     disk: Option<DiskReport>,
+    room: Option<Room>,
     alive: bool,
     /// When the node became known. `None` once it has been alive, or has had enough time for that.
     new_since: Option<Instant>,
@@ -172,7 +174,7 @@ impl GossipView {
             match key.parse::<GossipKey>() {
                 Ok(GossipKey::Machine(id)) => drop(changes.present.insert(id)),
                 Ok(GossipKey::Trouble) => changes.in_trouble = true,
-                Ok(GossipKey::Node | GossipKey::Edge | GossipKey::Disk) => {}
+                Ok(GossipKey::Node | GossipKey::Edge | GossipKey::Disk | GossipKey::Room) => {}
                 Err(_) if new => {
                     count(&counters.unknown_keys);
                     continue;
@@ -280,6 +282,7 @@ impl KnownNode {
             trouble,
             edge: self.edge,
             disk: self.disk,
+            room: self.room,
         })
     }
 
@@ -291,6 +294,7 @@ impl KnownNode {
             machines.clear();
             self.edge = None;
             self.disk = None;
+            self.room = None;
         }
         for (key, text) in changes.entries {
             let Ok(key) = key.parse::<GossipKey>() else { continue };
@@ -306,6 +310,10 @@ impl KnownNode {
                 },
                 GossipKey::Disk => match entry::from_text::<DiskReport>(&text) {
                     Ok(disk) => self.disk = Some(disk),
+                    Err(reason) => record_skipped(number, key, reason, counters),
+                },
+                GossipKey::Room => match entry::from_text::<Room>(&text) {
+                    Ok(room) => self.room = Some(room),
                     Err(reason) => record_skipped(number, key, reason, counters),
                 },
                 GossipKey::Edge => match entry::from_text::<EdgeReport>(&text) {

@@ -120,6 +120,7 @@ pub fn facts(
     NodeFacts {
         trouble: None,
         disk: None,
+        room: None,
         edge: None,
         record,
         generation: 1,

@@ -134,6 +134,7 @@ pub(super) async fn nodes(State(state): State<ApiState>) -> Response {
                 false => view.and_then(|view| view.trouble.clone()),
             },
             disk: view.and_then(|view| view.disk),
+            room: view.and_then(|view| view.room),
             machines: view.map_or(0, |view| view.machines.len()),
             rtt_ms: state.node().peers.rtt(number).as_secs_f64() * 1e3,
             // Port 0 means an unknown API address.

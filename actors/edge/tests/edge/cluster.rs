@@ -343,6 +343,7 @@ impl TestCluster {
         let facts = |node: &Node| NodeFacts {
             trouble: None,
             disk: None,
+            room: None,
             edge: None,
             record: NodeRecord {
                 backhaul: node.address,

@@ -18,6 +18,8 @@ use super::fact::FactKey;
 pub const NEWEST_LEVEL: u32 = 5;
 /// The level from which the cluster has a collector, and nodes ask each other what their Machines have called.
 pub const TELEMETRY_LEVEL: u32 = 5;
+/// The level from which nodes report their room, and the cluster remembers the Machines of removed nodes.
+pub const PLACEMENT_LEVEL: u32 = 5;
 /// The level from which a release records each Machine, can be cancelled, and also changes secrets and moves volumes.
 pub const ROLLOUTS_LEVEL: u32 = 4;
 /// The level from which backups of volumes are restic repositories, images share files, and nodes report their disks.

@@ -361,6 +361,7 @@ fn cluster_view(machines: &[TestMachine]) -> ClusterView {
             draining_ms: machine.draining_ms,
             trouble: None,
             disk: None,
+            room: None,
             record: NodeRecord { draining: machine.draining_ms.is_some(), ..facts.record },
             generation: 1,
             version: 1,

@@ -13,7 +13,7 @@ const FLOOR: Duration = Duration::from_secs(2);
 fn observation(number: u32, generation: u64, version: u64, entries: Vec<(GossipKey, String)>) -> Observation {
     let id = |(key, _): &(GossipKey, String)| match key {
         GossipKey::Machine(id) => Some(*id),
-        GossipKey::Node | GossipKey::Trouble | GossipKey::Edge | GossipKey::Disk => None,
+        GossipKey::Node | GossipKey::Trouble | GossipKey::Edge | GossipKey::Disk | GossipKey::Room => None,
     };
     let present = entries.iter().filter_map(id).collect();
     let in_trouble = entries.iter().any(|(key, _)| *key == GossipKey::Trouble);
