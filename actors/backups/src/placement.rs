@@ -85,6 +85,7 @@ pub(crate) fn carried_facts(
         }
         Fact::Counters(_)
         | Fact::PortClaim(_)
+        | Fact::Mounts(..)
         | Fact::AppChoice(..)
         | Fact::KeptCertificate(_)
         | Fact::Org(_)
@@ -122,6 +123,8 @@ pub(crate) fn carried_facts(
         | Fact::DueRestart(_)
         | Fact::Rollout(_)
         | Fact::LostVolume(_)
+        | Fact::RemovedNode(_)
+        | Fact::EarlierIds(..)
         | Fact::Egress(_)
         | Fact::EgressAssignment(_)
         | Fact::Volume(_)

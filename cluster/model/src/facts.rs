@@ -68,8 +68,8 @@ pub use types::hostnames::{
 };
 pub use types::operations::{BackupPlan, ClusterCollector, Entrance, NewAuthorities, TokenLimits};
 pub use types::releases::{
-    DueRestart, KEPT_RELEASES, MAX_RELEASE_BYTES, MAX_RELEASE_LINES, Release, ReleaseProgress, ReleaseStatus,
-    ReleasedMachine, ReplacedSecret, Rollout, RolloutPhase, SecretsChange,
+    DueRestart, KEPT_RELEASES, MAX_RELEASE_BYTES, MAX_RELEASE_LINES, Mounts, Release, ReleaseProgress,
+    ReleaseStatus, ReleasedMachine, ReplacedSecret, Rollout, RolloutPhase, SecretsChange,
 };
 
 #[cfg(test)]

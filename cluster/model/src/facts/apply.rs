@@ -177,6 +177,10 @@ impl Facts {
             Command::CommitRollout { app, number, driver } => {
                 self.commit_rollout((*app, *number, *driver), changed)
             }
+            Command::ReportMounts { app, number, mounts } => {
+                self.report_mounts(*app, *number, mounts, changed)
+            }
+            Command::RecordMove { from, to } => self.record_move(from, to, changed),
             Command::ForgetLostVolume { id } => self.forget_lost_volume(id, changed),
             Command::CancelRollout { app, number } => {
                 self.decide_rollout(*app, *number, RolloutPhase::Cancelled, changed)

@@ -21,7 +21,7 @@ use super::types::hostnames::{
     AcmeAccount, AppAuthority, Certificate, Challenge, Issuance, Lease, MAX_HOSTNAMES, Source,
 };
 use super::types::operations::{BackupPlan, ClusterCollector, Entrance, NewAuthorities, TokenLimits};
-use super::types::releases::{DueRestart, Release, ReleaseProgress, ReleasedMachine, SecretsChange};
+use super::types::releases::{DueRestart, Mounts, Release, ReleaseProgress, ReleasedMachine, SecretsChange};
 use crate::domain::Proof;
 use crate::id::{
     AppId, AppName, HostName, MachineId, NetworkId, NetworkName, NodeName, NodeNumber, OrgId, OrgSlug,
@@ -444,6 +444,17 @@ pub enum Command {
     /// Replaces or removes the collector of all nodes.
     SetCollector {
         collector: Option<ClusterCollector>,
+    },
+    /// Records which volumes these deployed Machines have after a release.
+    ReportMounts {
+        app: AppId,
+        number: u32,
+        mounts: Mounts,
+    },
+    /// Records that the volume `to` takes the place of `from`, whose backups are then its own.
+    RecordMove {
+        from: VolumeId,
+        to: VolumeId,
     },
 }
 

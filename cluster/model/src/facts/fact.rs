@@ -16,7 +16,7 @@ use super::types::hostnames::{
     Ownership, Source,
 };
 use super::types::operations::{BackupPlan, ClusterCollector, Entrance, TokenLimits};
-use super::types::releases::{DueRestart, Release, Rollout};
+use super::types::releases::{DueRestart, Mounts, Release, Rollout};
 use crate::id::{
     AppId, HostName, MachineId, NetworkId, NodeNumber, OrgId, PeerName, PolicyId, SecretName, TokenId,
     VolumeId,
@@ -76,6 +76,9 @@ pub enum FactKey {
     AppChoice(AppId, AppChoice),
     KeptCertificate(HostName),
     Collector,
+    RemovedNode(NodeNumber),
+    Mounts(AppId, u32),
+    EarlierIds(VolumeId),
 }
 
 /// A fact, as it is stored and as snapshots contain it. New variants are added at the end and belong to a
@@ -138,6 +141,12 @@ pub enum Fact {
     AppChoice(AppId, AppChoice),
     KeptCertificate(KeptCertificate),
     Collector(ClusterCollector),
+    /// Releases remember Machines by the numbers of their nodes, and this tells the region of a missing one.
+    RemovedNode(Node),
+    /// With the number of the release.
+    Mounts(AppId, u32, Mounts),
+    /// The ids that a volume had before it was moved, the newest first.
+    EarlierIds(VolumeId, Vec<VolumeId>),
 }
 
 crate::formats! {
@@ -193,6 +202,9 @@ impl Fact {
             Self::TokenLimits(limits) => FactKey::TokenLimits(limits.token),
             Self::BackupPlan(_) => FactKey::BackupPlan,
             Self::Collector(_) => FactKey::Collector,
+            Self::RemovedNode(node) => FactKey::RemovedNode(node.number),
+            Self::Mounts(app, number, _) => FactKey::Mounts(*app, *number),
+            Self::EarlierIds(id, _) => FactKey::EarlierIds(id.clone()),
             Self::Restoring(_) => FactKey::Restoring,
             Self::LostVolume(volume) => FactKey::LostVolume(volume.id.clone()),
             Self::PortClaim(claim) => FactKey::PortClaim(claim.app),

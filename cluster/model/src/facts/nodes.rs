@@ -7,7 +7,8 @@ use std::sync::Arc;
 use imbl::OrdSet;
 
 use super::command::{Outcome, Refusal};
-use super::fact::FactKey;
+use super::fact::{Fact, FactKey};
+use super::level::PLACEMENT_LEVEL;
 use super::tables::Facts;
 use super::types::cluster::{JoinToken, Node};
 use crate::id::{NodeName, NodeNumber, TokenId};
@@ -42,6 +43,16 @@ impl Facts {
     /// Whether a node had that number and was removed. `false` for a number that was never assigned.
     pub fn was_removed(&self, number: NodeNumber) -> bool {
         (1..=self.counters.node).contains(&number.0) && !self.nodes.contains_key(&number)
+    }
+
+    /// `None` also for a node that was removed below format level 5.
+    pub fn removed_node(&self, number: NodeNumber) -> Option<&Arc<Node>> {
+        self.removed_nodes.get(&number)
+    }
+
+    /// The last node with this name that was removed.
+    pub fn removed_node_named(&self, name: &NodeName) -> Option<&Arc<Node>> {
+        self.removed_nodes.values().rfind(|node| node.name == *name)
     }
 
     /// The keys (SHA-256 of the public key) of removed nodes that have not been admitted again.
@@ -108,6 +119,10 @@ impl Facts {
     ) -> Result<Outcome, Refusal> {
         let node = self.nodes.remove(&number).ok_or_else(|| Refusal::NotFound("node".into()))?;
         self.fenced.insert(node.key);
+        if self.level() >= PLACEMENT_LEVEL {
+            self.put(Fact::RemovedNode(Node::clone(&node)), changed);
+            self.forget_destroyed_machines(number, changed);
+        }
         self.remove_deferred_if(|deferred| deferred.node == number, changed);
         self.remove_volumes_on(number, changed);
         self.remove_image_roles_of(number, changed);

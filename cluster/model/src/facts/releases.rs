@@ -5,9 +5,10 @@ use std::sync::Arc;
 
 use super::Facts;
 use super::command::{Outcome, Refusal};
-use super::fact::FactKey;
+use super::fact::{Fact, FactKey};
 use super::types::releases::{
-    DueRestart, KEPT_RELEASES, MAX_RELEASE_LINES, Release, ReleaseProgress, ReleaseStatus, ReleasedMachine,
+    DueRestart, KEPT_RELEASES, MAX_RELEASE_LINES, Mounts, Release, ReleaseProgress, ReleaseStatus,
+    ReleasedMachine,
 };
 use crate::id::{AppId, MachineId, NodeNumber};
 
@@ -43,6 +44,10 @@ impl Facts {
         self.releases_of(app).rfind(|release| release.status == ReleaseStatus::Complete)
     }
 
+    pub fn mounts(&self, app: AppId, release: u32) -> Option<&Arc<Mounts>> {
+        self.mounts.get(&(app, release))
+    }
+
     pub fn due_restarts(&self) -> impl Iterator<Item = &DueRestart> {
         self.due_restarts.values()
     }
@@ -69,8 +74,7 @@ impl Facts {
             .skip(KEPT_RELEASES - 1)
             .filter(|old| Some(old.number) != current && !kept.contains(&old.number));
         for number in old.map(|old| old.number).collect::<Vec<_>>() {
-            self.releases.remove(&(app, number));
-            changed.insert(FactKey::Release(app, number));
+            self.remove_release(app, number, changed);
         }
         self.put_release(release.clone(), changed)
     }
@@ -114,14 +118,60 @@ impl Facts {
         machines: &BTreeMap<MachineId, ReleasedMachine>,
         changed: &mut BTreeSet<FactKey>,
     ) -> Result<Outcome, Refusal> {
+        let mut release = Release::clone(self.ended_latest_release(app, number)?);
+        if self.removed_node(node).is_some() {
+            // A removed node destroys its Machines, and they are missing all the same.
+            return Err(Refusal::NotFound("node".into()));
+        }
+        release.machines.retain(|_, machine| machine.node != node);
+        release.machines.extend(machines.clone());
+        self.put_release(release, changed)
+    }
+
+    pub(super) fn report_mounts(
+        &mut self,
+        app: AppId,
+        number: u32,
+        mounts: &Mounts,
+        changed: &mut BTreeSet<FactKey>,
+    ) -> Result<Outcome, Refusal> {
+        let mut all = self.mounts(app, number).map(|known| Mounts::clone(known)).unwrap_or_default();
+        // A volume has one entry at most, so the number of volumes bounds that of the entries.
+        let taken: BTreeSet<_> = mounts.values().flat_map(BTreeMap::values).collect();
+        let is_left = |id| !taken.contains(&id) && self.volume(&id).is_some();
+        let machines = &self.ended_latest_release(app, number)?.machines;
+        all.retain(|machine, volumes| {
+            machines.contains_key(machine) || volumes.values().cloned().all(is_left)
+        });
+        all.extend(mounts.clone());
+        Ok(self.put(Fact::Mounts(app, number, all), changed))
+    }
+
+    fn ended_latest_release(&self, app: AppId, number: u32) -> Result<&Arc<Release>, Refusal> {
         let latest = self.latest_release(app).ok_or_else(|| Refusal::NotFound("release".into()))?;
         if latest.number != number || !latest.status.has_ended() {
             return Err(Refusal::ReleaseUnderWay(latest.number));
         }
-        let mut release = Release::clone(latest);
-        release.machines.retain(|_, machine| machine.node != node);
-        release.machines.extend(machines.clone());
-        self.put_release(release, changed)
+        Ok(latest)
+    }
+
+    /// The Machines that were destroyed while their node was unreachable must not be missing after its removal.
+    pub(super) fn forget_destroyed_machines(&mut self, node: NodeNumber, changed: &mut BTreeSet<FactKey>) {
+        for deferred in self.deferred_for(node).cloned().collect::<Vec<_>>() {
+            if self.is_destroyed(deferred.machine)
+                && let Some(latest) = self.latest_release(deferred.app)
+            {
+                let mut release = Release::clone(latest);
+                release.machines.remove(&deferred.machine);
+                self.put(Fact::Release(release), changed);
+            }
+        }
+    }
+
+    fn remove_release(&mut self, app: AppId, number: u32, changed: &mut BTreeSet<FactKey>) {
+        self.releases.remove(&(app, number));
+        changed.insert(FactKey::Release(app, number));
+        changed.extend(self.mounts.remove(&(app, number)).map(|_| FactKey::Mounts(app, number)));
     }
 
     pub(super) fn set_due_restart(
@@ -144,8 +194,7 @@ impl Facts {
 
     pub(super) fn remove_releases_of(&mut self, app: AppId, changed: &mut BTreeSet<FactKey>) {
         for number in self.releases_of(app).map(|release| release.number).collect::<Vec<_>>() {
-            self.releases.remove(&(app, number));
-            changed.insert(FactKey::Release(app, number));
+            self.remove_release(app, number, changed);
         }
         self.end_rollout(app, changed);
         self.remove_due_restarts_if(|restart| restart.app == app, changed);

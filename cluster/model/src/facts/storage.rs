@@ -55,6 +55,11 @@ impl Facts {
                 Fact::Secret(self.secrets.get(&(*app, name.clone()))?.as_ref().clone())
             }
             FactKey::Release(app, number) => Fact::Release(self.app_release(*app, *number)?.as_ref().clone()),
+            FactKey::RemovedNode(number) => Fact::RemovedNode(self.removed_node(*number)?.as_ref().clone()),
+            FactKey::Mounts(app, number) => {
+                Fact::Mounts(*app, *number, self.mounts(*app, *number)?.as_ref().clone())
+            }
+            FactKey::EarlierIds(id) => Fact::EarlierIds(id.clone(), self.earlier_ids.get(id)?.clone()),
             FactKey::LostVolume(id) => Fact::LostVolume(self.lost_volume(id)?.as_ref().clone()),
             FactKey::PortClaim(app) => Fact::PortClaim(self.claims.get(app)?.as_ref().clone()),
             FactKey::AppChoice(app, choice) => {
@@ -113,6 +118,9 @@ impl Facts {
         keys.extend(self.volumes.keys().map(|id| FactKey::Volume(id.clone())));
         keys.extend(self.images.keys().map(|(app, digest)| FactKey::Image(*app, *digest)));
         keys.extend(self.releases.keys().map(|(app, number)| FactKey::Release(*app, *number)));
+        keys.extend(self.removed_nodes.keys().copied().map(FactKey::RemovedNode));
+        keys.extend(self.mounts.keys().map(|(app, number)| FactKey::Mounts(*app, *number)));
+        keys.extend(self.earlier_ids.keys().cloned().map(FactKey::EarlierIds));
         keys.extend(self.lost_volumes.keys().cloned().map(FactKey::LostVolume));
         keys.extend(self.rollouts.keys().map(|app| FactKey::Rollout(*app)));
         keys.extend(self.due_restarts.keys().map(|(app, node)| FactKey::DueRestart(*app, *node)));
@@ -200,6 +208,9 @@ impl Facts {
             Fact::Release(release) => {
                 drop(self.releases.insert((release.app, release.number), Arc::new(release)))
             }
+            Fact::RemovedNode(node) => drop(self.removed_nodes.insert(node.number, Arc::new(node))),
+            Fact::Mounts(app, number, mounts) => drop(self.mounts.insert((app, number), Arc::new(mounts))),
+            Fact::EarlierIds(id, earlier) => drop(self.earlier_ids.insert(id, earlier)),
             Fact::LostVolume(volume) => drop(self.lost_volumes.insert(volume.id.clone(), Arc::new(volume))),
             Fact::Rollout(rollout) => drop(self.rollouts.insert(rollout.app, Arc::new(rollout))),
             Fact::DueRestart(restart) => {

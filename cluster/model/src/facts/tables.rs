@@ -18,7 +18,7 @@ use super::types::hostnames::{
     Ownership, Source,
 };
 use super::types::operations::{BackupPlan, ClusterCollector, Entrance, TokenLimits};
-use super::types::releases::{DueRestart, Release, Rollout};
+use super::types::releases::{DueRestart, Mounts, Release, Rollout};
 use crate::id::{
     AppId, AppName, HostName, MachineId, NetworkId, NodeNumber, OrgId, PeerName, PolicyId, SecretName,
     TokenId, VolumeId,
@@ -70,6 +70,7 @@ pub struct Facts {
     /// By the URL of the CA's directory.
     pub(super) acme_accounts: OrdMap<String, Arc<AcmeAccount>>,
     pub(super) nodes: OrdMap<NodeNumber, Arc<Node>>,
+    pub(super) removed_nodes: OrdMap<NodeNumber, Arc<Node>>,
     pub(super) fenced: OrdSet<[u8; 32]>,
     pub(super) peers: OrdMap<(OrgId, PeerName), Arc<Peer>>,
     /// How many WireGuard peers have ever been created. The number of each peer is derived from this.
@@ -82,6 +83,8 @@ pub struct Facts {
     pub(super) volumes: OrdMap<VolumeId, Arc<Volume>>,
     pub(super) images: OrdMap<(AppId, Digest), Arc<Image>>,
     pub(super) releases: OrdMap<(AppId, u32), Arc<Release>>,
+    pub(super) mounts: OrdMap<(AppId, u32), Arc<Mounts>>,
+    pub(super) earlier_ids: OrdMap<VolumeId, Vec<VolumeId>>,
     pub(super) lost_volumes: OrdMap<VolumeId, Arc<Volume>>,
     pub(super) rollouts: OrdMap<AppId, Arc<Rollout>>,
     pub(super) due_restarts: OrdMap<(AppId, NodeNumber), DueRestart>,

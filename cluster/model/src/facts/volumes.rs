@@ -5,10 +5,13 @@ use std::sync::Arc;
 
 use super::Facts;
 use super::command::{Outcome, Refusal};
-use super::fact::FactKey;
+use super::fact::{Fact, FactKey};
 use super::level::DISKS_LEVEL;
 use super::types::apps::{MAX_VOLUMES, Volume};
 use crate::id::{AppId, NodeNumber, VolumeId};
+
+/// The moves of a volume that are remembered.
+const MAX_EARLIER_IDS: usize = 16;
 
 impl Facts {
     /// All volumes, including destroyed ones whose files still exist.
@@ -23,6 +26,37 @@ impl Facts {
     /// The volume with that id, unless it is destroyed.
     pub fn volume(&self, id: &VolumeId) -> Option<&Arc<Volume>> {
         self.volumes.get(id).filter(|volume| !volume.is_destroyed)
+    }
+
+    /// The id of a volume, and then those that it had before it was moved, the newest first.
+    pub fn ids_of_volume<'a>(&'a self, id: &'a VolumeId) -> impl Iterator<Item = &'a VolumeId> {
+        std::iter::once(id).chain(self.earlier_ids.get(id).into_iter().flatten())
+    }
+
+    /// The id that a volume has now, or had when it was lost.
+    pub fn present_id<'a>(&'a self, id: &'a VolumeId) -> &'a VolumeId {
+        let is_present = |id| self.volume(id).or(self.lost_volume(id)).is_some();
+        let moved =
+            self.earlier_ids.iter().find(|(present, earlier)| earlier.contains(id) && is_present(present));
+        moved.map_or(id, |(present, _)| present)
+    }
+
+    pub(super) fn record_move(
+        &mut self,
+        from: &VolumeId,
+        to: &VolumeId,
+        changed: &mut BTreeSet<FactKey>,
+    ) -> Result<Outcome, Refusal> {
+        self.volume(to).ok_or_else(|| Refusal::NotFound("volume".into()))?;
+        if self.earlier_ids.contains_key(to) {
+            return Ok(Outcome::Done);
+        }
+        let earlier = self.ids_of_volume(from).take(MAX_EARLIER_IDS).cloned().collect();
+        Ok(self.put(Fact::EarlierIds(to.clone(), earlier), changed))
+    }
+
+    fn forget_moves(&mut self, id: &VolumeId, changed: &mut BTreeSet<FactKey>) {
+        changed.extend(self.earlier_ids.remove(id).map(|_| FactKey::EarlierIds(id.clone())));
     }
 
     /// Creates or updates a volume.
@@ -62,6 +96,7 @@ impl Facts {
             Some(volume) if !volume.is_destroyed => Err(Refusal::NotFound("destroyed volume".into())),
             Some(_) => {
                 self.volumes.remove(id);
+                self.forget_moves(id, changed);
                 changed.insert(FactKey::Volume(id.clone()));
                 Ok(Outcome::Done)
             }
@@ -88,6 +123,8 @@ impl Facts {
             if has_backups && volume.auto_backup && !volume.is_destroyed {
                 changed.insert(FactKey::LostVolume(volume.id.clone()));
                 self.lost_volumes.insert(volume.id.clone(), volume);
+            } else {
+                self.forget_moves(&volume.id, changed);
             }
         }
     }
@@ -108,6 +145,7 @@ impl Facts {
     ) -> Result<Outcome, Refusal> {
         self.lost_volumes.remove(id).ok_or_else(|| Refusal::NotFound("volume of a removed node".into()))?;
         changed.insert(FactKey::LostVolume(id.clone()));
+        self.forget_moves(id, changed);
         Ok(Outcome::Done)
     }
 }

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use ulid::Ulid;
 
 use super::apps::Secret;
-use crate::id::{AppId, MachineId, NodeNumber, SecretName, VersionId};
+use crate::id::{AppId, MachineId, NodeNumber, SecretName, VersionId, VolumeId};
 use crate::image::Digest;
 
 /// The releases of an app that are kept, besides the one that runs.
@@ -72,6 +72,10 @@ pub struct ReleasedMachine {
     /// Whether the release did not reach it.
     pub is_behind: bool,
 }
+
+/// The volumes of deployed Machines, each by its name, as their nodes have reported them since a release. Clones and
+/// updates through the API change them without one. The entry of a destroyed Machine stays.
+pub type Mounts = BTreeMap<MachineId, BTreeMap<String, VolumeId>>;
 
 /// The next part of a release's history.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
