@@ -60,6 +60,7 @@ struct IssuedCertificate {
     /// The CA that has signed it, if it is cached by its name.
     issuer: Option<Arc<AppAuthority>>,
     key: Arc<CertifiedKey>,
+    issued_ms: u64,
     not_after_ms: u64,
 }
 
@@ -150,13 +151,15 @@ impl LocalCertificates {
         let ServerCertificate { certificate, key, not_after_ms } = issued;
         let key =
             CertifiedKey::from_der(vec![certificate], key, &self.provider).map_err(authority::not_made)?;
-        Ok(IssuedCertificate { issuer: None, key: Arc::new(key), not_after_ms })
+        Ok(IssuedCertificate { issuer: None, key: Arc::new(key), issued_ms: clock::unix_ms(), not_after_ms })
     }
 }
 
 impl IssuedCertificate {
+    /// One that was issued while the clock was ahead is not valid yet.
     fn is_fresh(&self) -> bool {
-        clock::unix_ms() + (RENEW_BEFORE.as_millis() as u64) < self.not_after_ms
+        let renewal_ms = self.not_after_ms.saturating_sub(RENEW_BEFORE.as_millis() as u64);
+        (self.issued_ms..renewal_ms).contains(&clock::unix_ms())
     }
 }
 

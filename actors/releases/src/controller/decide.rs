@@ -17,6 +17,8 @@ use crate::machine::exists;
 
 /// After this time, a node that has started has heard of all live nodes.
 const GOSSIP_TIME: Duration = Duration::from_secs(10);
+/// A last start that is further ahead than this was recorded by a wrong clock, so its true time is unknown.
+const CLOCK_TOLERANCE_MS: u64 = 300_000;
 
 pub(crate) struct ControllerInput<'a> {
     pub(crate) node: NodeNumber,
@@ -125,8 +127,10 @@ impl Decision {
         self.stepped_in.extend(is_needed.then_some(machine.id));
         let since_ms =
             Some(run_of(machine)).filter(|ms| *ms > 0).unwrap_or(machine.instance_id.0.timestamp_ms());
-        let is_due =
-            period.is_some_and(|period| Duration::from_millis(now_ms.saturating_sub(since_ms)) >= period);
+        let is_due = period.is_some_and(|period| {
+            since_ms > now_ms + CLOCK_TOLERANCE_MS
+                || Duration::from_millis(now_ms.saturating_sub(since_ms)) >= period
+        });
         let is_resting =
             matches!(machine.state, MachineState::Created | MachineState::Stopped | MachineState::Failed);
         if is_resting && (is_due || (is_needed && !has_stepped_in)) {

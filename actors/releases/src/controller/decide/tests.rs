@@ -82,3 +82,17 @@ fn machine_is_an_orphan_only_if_current_facts_can_have_had_its_app() {
         assert_eq!(actions(&app, true), []);
     }
 }
+
+#[test]
+fn schedule_goes_on_after_a_clock_that_was_ahead() {
+    let mut app = App::new();
+    let config = serde_json::from_value(json!({"schedule": "hourly"})).unwrap();
+    let id = MachineId::from_bits(9);
+    app.machines.push(skein_testing::machine(id, "iad", config));
+    add_event(&mut app.machines[0], "start", "user", MachineState::Starting, Value::Null);
+    app.machines[0].state = MachineState::Stopped;
+    assert_eq!(actions(&app, true), []);
+
+    app.machines[0].events[0].timestamp = 30 * 24 * 3_600_000;
+    assert_eq!(actions(&app, true), [Action::LocalTask(LocalTask::Start(id))]);
+}
