@@ -123,6 +123,7 @@ impl Actor for MachineActor {
                 state.feed_event(&myself, Input::NodeShutdown);
                 state.closers.push(reply);
             }
+            Message::HoldLifted => state.start_held_run(&myself),
             Message::Kill => {
                 if let Some(run) = &state.run {
                     run.kill();

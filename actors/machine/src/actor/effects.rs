@@ -2,6 +2,7 @@
 //! the present process of the Machine ([`crate::run`]).
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use ractor::ActorRef;
@@ -50,6 +51,15 @@ impl LiveMachine {
         }
         for order in orders {
             match order {
+                Effect::Launch { run } if self.entry.is_held.load(Ordering::SeqCst) => {
+                    self.held_run = Some(run)
+                }
+                Effect::Signal { run, .. } | Effect::Kill { run }
+                    if self.held_run == Some(run) && self.lifecycle.is_stopping() =>
+                {
+                    self.held_run = None;
+                    self.end_without_process(myself, run);
+                }
                 Effect::Launch { run } => {
                     // `adopt` is set before a run begins only if an earlier actor of the Machine left a
                     // process running: that of an earlier process of this node, or one that has failed.
@@ -79,6 +89,14 @@ impl LiveMachine {
                 }
                 Effect::Changed(_) => {}
             }
+        }
+    }
+
+    pub(super) fn start_held_run(&mut self, myself: &ActorRef<Message>) {
+        if !self.lifecycle.is_stopping()
+            && let Some(run) = self.held_run.take()
+        {
+            self.carry_out(myself, vec![Effect::Launch { run }]);
         }
     }
 
@@ -184,7 +202,7 @@ impl LiveMachine {
         let has_process = run.signal(signal);
         // A signal has no effect on an external server. It only ends the run if the Machine is being stopped.
         if !has_process && self.lifecycle.is_stopping() {
-            self.end_external(myself, number);
+            self.end_without_process(myself, number);
         }
     }
 
@@ -192,7 +210,7 @@ impl LiveMachine {
         let Some(run) = self.run(number) else { return };
         let has_process = run.kill();
         if !has_process && self.lifecycle.is_stopping() {
-            self.end_external(myself, number);
+            self.end_without_process(myself, number);
         }
     }
 
@@ -218,8 +236,8 @@ impl LiveMachine {
         }
     }
 
-    /// Ends the run of an external server, which has no process that could end.
-    fn end_external(&self, myself: &ActorRef<Message>, number: u64) {
+    /// Ends a run that is held, or that of an external server.
+    fn end_without_process(&self, myself: &ActorRef<Message>, number: u64) {
         self.report(myself, number, ProcessEvent::Ended(Exit::Code(0), String::new()));
     }
 

@@ -41,6 +41,8 @@ pub struct MachinesConfig {
     /// How long processes keep running without their node, so that it can take them over after a restart.
     /// Zero kills them with the node.
     pub adopt_grace: Duration,
+    /// Whether stored Machines get a new process only after [`Machines::lift_hold`](crate::Machines::lift_hold).
+    pub holds_stored: bool,
     /// Whether Machines have namespaces of their own; [`crate::isolation::choose`] finds out whether they
     /// can.
     pub isolation: Isolation,
@@ -99,6 +101,7 @@ impl MachinesConfig {
             store,
             data_dir,
             adopt_grace: Duration::ZERO,
+            holds_stored: false,
             isolation: Isolation::Portable,
             router: Arc::new(DropRouter),
             secrets: AppSecrets(Arc::new(|_| Secrets::default())),

@@ -74,7 +74,7 @@ impl Machines {
         let row = stored.row().map_err(|error| unavailable(error.to_string()))?;
         let store = &self.shared.config.store;
         store.put(TABLE, &id.to_string(), &row).await.map_err(|error| unavailable(error.to_string()))?;
-        if let Err(refusal) = self.add(stored).await {
+        if let Err(refusal) = self.add(stored, false).await {
             // Otherwise the next start of the node would start a Machine that its creator was refused.
             if let Err(error) = store.delete(TABLE, &id.to_string()).await {
                 tracing::warn!(machine = %id, %error, "the row of a refused Machine could not be removed");

@@ -42,7 +42,7 @@ impl Machines {
     }
 
     /// Adds a Machine that is in the store, and starts its actor.
-    pub(super) async fn add(&self, stored: StoredMachine) -> Result<(), MachineError> {
+    pub(super) async fn add(&self, stored: StoredMachine, is_held: bool) -> Result<(), MachineError> {
         let id = stored.id;
         let log = MachineLog::new(stored.app_name.clone(), id, self.shared.config.region);
         if let Err(error) = self.shared.log_files.restore(&log).await {
@@ -56,6 +56,7 @@ impl Machines {
             log: Arc::new(log),
             preparation: ArcSwapOption::empty(),
             init_pid: Arc::default(),
+            is_held: is_held.into(),
         });
         self.shared.table.add(id, Arc::clone(&entry));
         let shared = Arc::clone(&self.shared);

@@ -1,6 +1,8 @@
 //! Starts the Machines of a node, and stops them when it shuts down.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use skein_clock as clock;
@@ -88,7 +90,11 @@ impl Machines {
                     {
                         running.push((stored.id, HealthMark::beside(&adoptable.path).is_set));
                     }
-                    machines.add(stored).await.map_err(|error| error.to_string())
+                    let has_process = stored.adopt.as_ref().is_some_and(|adoptable| adoptable.is_waiting());
+                    machines
+                        .add(stored, machines.shared.config.holds_stored && !has_process)
+                        .await
+                        .map_err(|error| error.to_string())
                 }
                 Err(error) => Err(error.to_string()),
             };
@@ -110,6 +116,22 @@ impl Machines {
             }
         });
         Ok(machines)
+    }
+
+    /// The stored Machines that may not get a process yet. One that should run shows as `starting`.
+    pub fn held(&self) -> BTreeSet<MachineId> {
+        let entries = self.shared.table.entries();
+        entries.iter().filter(|(_, entry)| entry.is_held.load(Ordering::SeqCst)).map(|(id, _)| *id).collect()
+    }
+
+    pub fn lift_hold(&self, id: MachineId) {
+        if let Some(entry) = self.shared.table.entry(id)
+            && entry.is_held.swap(false, Ordering::SeqCst)
+            && let Some(actor) = entry.actor.load_full()
+        {
+            // Fails if the actor has ended. The next one finds no hold.
+            let _ = actor.cast(Message::HoldLifted);
+        }
     }
 
     /// Without this wait, the cluster would see these Machines stop and start. Each comes with whether it was healthy.

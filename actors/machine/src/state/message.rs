@@ -28,6 +28,8 @@ pub(crate) enum Message {
     Close(RpcReplyPort<()>),
     /// All processes are killed: the time for the shutdown is over, or they fill the disk.
     Kill,
+    /// A start that has waited goes on.
+    HoldLifted,
     /// Asks for the state of the Machine in a few words.
     Report(RpcReplyPort<String>),
     /// Something happened to the process of a run.

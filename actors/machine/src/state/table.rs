@@ -5,7 +5,7 @@
 //! and autostop take it for a few map operations, and never hold it across an await.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::atomic::AtomicI32;
+use std::sync::atomic::{AtomicBool, AtomicI32};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use arc_swap::{ArcSwap, ArcSwapOption};
@@ -40,6 +40,8 @@ pub(crate) struct Entry {
     pub(crate) preparation: ArcSwapOption<Event>,
     /// The process id of the machine-init of the present run; 0 without one.
     pub(crate) init_pid: Arc<AtomicI32>,
+    /// Whether a start has to wait, because the Machine may have been replaced while its node was down.
+    pub(crate) is_held: AtomicBool,
 }
 
 impl Entry {
