@@ -10,12 +10,13 @@ use std::fmt;
 use std::time::Duration;
 
 use skein_model::cluster_view::ClusterView;
-use skein_model::wire::NodeVersions;
-use skein_model::{NodeLabel, NodeNumber};
+use skein_model::wire::{NodeVersions, Query};
+use skein_model::{NodeLabel, NodeNumber, codec};
 use tokio::task::JoinSet;
 use tokio::time::{self, Instant};
 
 use crate::BoxFuture;
+use crate::backhaul::Backhaul;
 use crate::published_view::ClusterViewReader;
 
 /// How long a node that answers `Query::Barrier` waits before it reports what it has not seen. The
@@ -42,6 +43,62 @@ pub trait BarrierPeers: Send + Sync {
         required: Vec<NodeVersions>,
         deadline: Instant,
     ) -> BoxFuture<'static, Result<(), String>>;
+}
+
+impl BarrierPeers for Backhaul {
+    fn version(
+        &self,
+        node: NodeNumber,
+        deadline: Instant,
+    ) -> BoxFuture<'static, Result<NodeVersions, String>> {
+        let backhaul = self.clone();
+        Box::pin(async move {
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            let answer =
+                backhaul.ask(node, Query::Version, remaining).await.map_err(|error| error.to_string())?;
+            codec::decode(&answer).map_err(|error| error.to_string())
+        })
+    }
+
+    fn barrier(
+        &self,
+        node: NodeNumber,
+        versions: Vec<NodeVersions>,
+        deadline: Instant,
+    ) -> BoxFuture<'static, Result<(), String>> {
+        let backhaul = self.clone();
+        Box::pin(async move {
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            backhaul
+                .ask(node, Query::Barrier(versions), remaining)
+                .await
+                .map_err(|error| error.to_string())?;
+            Ok(())
+        })
+    }
+}
+
+/// The peers of a barrier that requires no entry of the cluster store.
+pub struct GossipOnly(pub Backhaul);
+
+impl BarrierPeers for GossipOnly {
+    fn version(
+        &self,
+        node: NodeNumber,
+        deadline: Instant,
+    ) -> BoxFuture<'static, Result<NodeVersions, String>> {
+        let versions = self.0.version(node, deadline);
+        Box::pin(async move { Ok(NodeVersions { applied: 0, ..versions.await? }) })
+    }
+
+    fn barrier(
+        &self,
+        node: NodeNumber,
+        versions: Vec<NodeVersions>,
+        deadline: Instant,
+    ) -> BoxFuture<'static, Result<(), String>> {
+        self.0.barrier(node, versions, deadline)
+    }
 }
 
 /// The state that a node has not seen yet.
@@ -149,11 +206,38 @@ pub async fn run(
     let others = cluster_view.nodes.iter().filter(|(number, node)| **number != own.node && node.alive);
     let others: Vec<NodeNumber> = others.map(|(number, _)| *number).collect();
     drop(cluster_view);
+    run_among(reader, own, &others, peers, deadline).await
+}
 
+/// Waits until these nodes have seen `required`, which is the result of a barrier among others.
+///
+/// # Errors
+/// As [`run`].
+pub async fn inform(
+    reader: &ClusterViewReader,
+    nodes: &[NodeNumber],
+    required: &[NodeVersions],
+    peers: &dyn BarrierPeers,
+    deadline: Instant,
+) -> Result<(), BarrierError> {
+    round(reader, nodes, deadline, |node| peers.barrier(node, required.to_vec(), deadline)).await.map(drop)
+}
+
+/// As [`run`], for this node and `others` only.
+///
+/// # Errors
+/// As [`run`].
+pub async fn run_among(
+    reader: &ClusterViewReader,
+    own: NodeVersions,
+    others: &[NodeNumber],
+    peers: &dyn BarrierPeers,
+    deadline: Instant,
+) -> Result<Vec<NodeVersions>, BarrierError> {
     // The other nodes get a shorter deadline, so that their reasons arrive before this node's
     // deadline.
     let peer_deadline = deadline - deadline.saturating_duration_since(Instant::now()) / 8;
-    let answers = round(reader, &others, deadline, |node| peers.version(node, peer_deadline)).await?;
+    let answers = round(reader, others, deadline, |node| peers.version(node, peer_deadline)).await?;
     let required: Vec<NodeVersions> = std::iter::once(own).chain(answers).collect();
 
     let remaining = || without_dead_nodes(&reader.load(), own.node, &required);
@@ -167,7 +251,7 @@ pub async fn run(
         }
     };
     let peer_results =
-        round(reader, &others, deadline, |node| peers.barrier(node, remaining(), peer_deadline));
+        round(reader, others, deadline, |node| peers.barrier(node, remaining(), peer_deadline));
     let (own_result, peer_results) = tokio::join!(own_result, peer_results);
     let mut behind = peer_results.err().map(|error| error.behind).unwrap_or_default();
     behind.extend(own_result.err().map(|missing| LaggingNode {

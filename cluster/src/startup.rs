@@ -29,6 +29,13 @@ pub trait StartupPeers: BarrierPeers {
     fn until_suspect(&self, node: NodeNumber) -> BoxFuture<'static, ()>;
 }
 
+impl StartupPeers for crate::backhaul::Backhaul {
+    fn until_suspect(&self, node: NodeNumber) -> BoxFuture<'static, ()> {
+        let peers = self.proximity();
+        Box::pin(async move { peers.until_suspect(node).await })
+    }
+}
+
 /// The state that was missing at the deadline.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Incomplete {

@@ -14,8 +14,6 @@ use skein_storage::cluster_store::ClusterStore;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::transport::BackhaulTransport;
-
 #[derive(Clone)]
 pub struct Convergence {
     pub(crate) number: NodeNumber,
@@ -46,8 +44,7 @@ impl Convergence {
     /// When `timeout` has passed; the error names the nodes that are behind.
     pub async fn barrier(&self, timeout: Duration) -> anyhow::Result<()> {
         let own = self.own_versions().await?;
-        let transport = BackhaulTransport(self.backhaul.clone());
-        barrier::run(&self.reader, own, &transport, Instant::now() + timeout).await?;
+        barrier::run(&self.reader, own, &self.backhaul, Instant::now() + timeout).await?;
         Ok(())
     }
 }

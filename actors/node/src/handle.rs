@@ -42,7 +42,6 @@ use super::keys::KeyKeeper;
 use super::links::LinkRules;
 use super::mappings::Mappings;
 use super::readiness::Readiness;
-use super::transport::{BackhaulTransport, GossipOnly};
 
 /// The parts of a running node.
 #[derive(Clone)]
@@ -179,7 +178,7 @@ impl NodeHandle {
     /// As [`Convergence::barrier`].
     pub async fn gossip_barrier(&self, timeout: Duration) -> anyhow::Result<()> {
         let own = NodeVersions { applied: 0, ..self.convergence().own_versions().await? };
-        let transport = GossipOnly(BackhaulTransport(self.backhaul.clone()));
+        let transport = barrier::GossipOnly(self.backhaul.clone());
         barrier::run(&self.reader, own, &transport, Instant::now() + timeout).await?;
         Ok(())
     }

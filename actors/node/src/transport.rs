@@ -1,21 +1,18 @@
-//! The backhaul as the transport of gossip, the cluster store, barriers and the configurations of Machines.
+//! The backhaul as the transport of gossip, the cluster store and the configurations of Machines.
 
 use std::time::Duration;
 
 use bytes::Bytes;
 use skein_cluster::BoxFuture;
 use skein_cluster::backhaul::Backhaul;
-use skein_cluster::barrier::BarrierPeers;
 use skein_cluster::configs::ConfigSource;
 use skein_cluster::gossip::GossipTransport;
-use skein_cluster::startup::StartupPeers;
 use skein_machine::Machines;
-use skein_model::wire::{NodeVersions, Query};
-use skein_model::{ConfigHash, NodeNumber, codec};
+use skein_model::wire::Query;
+use skein_model::{ConfigHash, NodeNumber};
 use skein_storage::cluster_store::RaftTransport;
-use tokio::time::Instant;
 
-/// The backhaul, as gossip, the cluster store and barriers use it.
+/// The backhaul, as gossip and the cluster store use it.
 #[derive(Clone)]
 pub(super) struct BackhaulTransport(pub(super) Backhaul);
 
@@ -78,68 +75,5 @@ impl ConfigSource for ConfigFetcher {
                 }
             }
         })
-    }
-}
-
-impl BarrierPeers for BackhaulTransport {
-    fn version(
-        &self,
-        node: NodeNumber,
-        deadline: Instant,
-    ) -> BoxFuture<'static, Result<NodeVersions, String>> {
-        let backhaul = self.0.clone();
-        Box::pin(async move {
-            let remaining = deadline.saturating_duration_since(Instant::now());
-            let answer =
-                backhaul.ask(node, Query::Version, remaining).await.map_err(|error| error.to_string())?;
-            codec::decode(&answer).map_err(|error| error.to_string())
-        })
-    }
-
-    fn barrier(
-        &self,
-        node: NodeNumber,
-        versions: Vec<NodeVersions>,
-        deadline: Instant,
-    ) -> BoxFuture<'static, Result<(), String>> {
-        let backhaul = self.0.clone();
-        Box::pin(async move {
-            let remaining = deadline.saturating_duration_since(Instant::now());
-            backhaul
-                .ask(node, Query::Barrier(versions), remaining)
-                .await
-                .map_err(|error| error.to_string())?;
-            Ok(())
-        })
-    }
-}
-
-/// The peers of a barrier that requires no entry of the cluster store.
-pub(super) struct GossipOnly(pub(super) BackhaulTransport);
-
-impl BarrierPeers for GossipOnly {
-    fn version(
-        &self,
-        node: NodeNumber,
-        deadline: Instant,
-    ) -> BoxFuture<'static, Result<NodeVersions, String>> {
-        let versions = self.0.version(node, deadline);
-        Box::pin(async move { Ok(NodeVersions { applied: 0, ..versions.await? }) })
-    }
-
-    fn barrier(
-        &self,
-        node: NodeNumber,
-        versions: Vec<NodeVersions>,
-        deadline: Instant,
-    ) -> BoxFuture<'static, Result<(), String>> {
-        self.0.barrier(node, versions, deadline)
-    }
-}
-
-impl StartupPeers for BackhaulTransport {
-    fn until_suspect(&self, node: NodeNumber) -> BoxFuture<'static, ()> {
-        let peers = self.0.proximity();
-        Box::pin(async move { peers.until_suspect(node).await })
     }
 }

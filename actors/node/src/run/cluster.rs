@@ -33,7 +33,6 @@ pub(super) struct Cluster {
     pub(super) links: Arc<LinkRules>,
     pub(super) cores: Cores,
     pub(super) backhaul: Backhaul,
-    pub(super) transport: Arc<BackhaulTransport>,
     pub(super) cluster_store: ClusterStore,
     pub(super) gossip: Gossip,
     /// Whether this node writes the first entries of the cluster store.
@@ -103,18 +102,7 @@ impl Cluster {
             gossip_config.tick *= 2;
         }
         let gossip = Gossip::start(gossip_config, Arc::clone(&transport) as Arc<_>, &*supervisor);
-        Ok(Self {
-            identity,
-            root,
-            table,
-            links,
-            cores,
-            backhaul,
-            transport,
-            cluster_store,
-            gossip,
-            is_founder,
-        })
+        Ok(Self { identity, root, table, links, cores, backhaul, cluster_store, gossip, is_founder })
     }
 }
 

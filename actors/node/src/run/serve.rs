@@ -57,7 +57,7 @@ pub(super) async fn serve(
     Api { router, tasks: api_tasks }: Api,
 ) -> anyhow::Result<NodeHandle> {
     let Prepared { config, data_dir, region, .. } = prepared;
-    let Cluster { identity, root, links, backhaul, transport, cluster_store, gossip, .. } = cluster;
+    let Cluster { identity, root, links, backhaul, cluster_store, gossip, .. } = cluster;
     let Assembled {
         node,
         record_changes,
@@ -81,7 +81,7 @@ pub(super) async fn serve(
     propagate::apply_nodes(&cluster_store.state(), number, backhaul, links, gossip);
     let admission = Admission {
         cluster_store: cluster_store.clone(),
-        catch_up: CatchUp::new(number, cluster_store.clone(), Arc::clone(transport) as Arc<_>),
+        catch_up: CatchUp::new(number, cluster_store.clone(), Arc::new(backhaul.clone())),
         data_key: identity.data_key().clone(),
     };
     let inbound = NodeInbound { node: node.clone(), router: router.clone() };
@@ -170,7 +170,7 @@ pub(super) async fn serve(
     let startup = public::accept_clients_after_startup(
         number,
         node.reader.clone(),
-        Arc::clone(transport) as Arc<_>,
+        Arc::new(backhaul.clone()),
         node.edge.clone(),
     );
     let dns = listeners.dns.serve(dns_server, cluster_store.clone());
