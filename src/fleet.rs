@@ -12,7 +12,8 @@ use skein_model::{AppName, MachineId, NodeName, VolumeId};
 use skein_releases::Run;
 use skein_releases::fleet::{Fleet, FleetError, Launch, Order};
 use skein_releases::history::Sources;
-use skein_releases::inventory::{Inventory, KnownNode, KnownVolume};
+use skein_releases::inventory::{Inventory, KnownVolume};
+use skein_releases::placement::KnownNode;
 
 #[derive(Clone)]
 pub(crate) struct ApiFleet {
@@ -60,16 +61,7 @@ impl Fleet for ApiFleet {
     async fn nodes(&self) -> Result<Vec<KnownNode>, FleetError> {
         let mut nodes = self.client.nodes().await.map_err(failure)?;
         nodes.sort_by(|a, b| a.rtt_ms.total_cmp(&b.rtt_ms));
-        let known = nodes.into_iter().map(|node| KnownNode {
-            name: node.name,
-            region: node.region.to_string(),
-            is_alive: node.alive,
-            is_draining: node.draining,
-            machines: node.machines,
-            // The node that plans a release knows them.
-            foreign_images: Default::default(),
-        });
-        Ok(known.collect())
+        Ok(nodes.iter().map(KnownNode::from).collect())
     }
 
     async fn machine(&self, id: MachineId, _: &NodeName) -> Result<MachineJson, FleetError> {

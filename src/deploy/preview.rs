@@ -7,6 +7,7 @@ use skein_model::region::Regions;
 use skein_releases::TargetError;
 use skein_releases::history::{History, Sources};
 use skein_releases::inventory::Inventory;
+use skein_releases::placement::PlacementError;
 use skein_releases::plan::{Planner, Stage};
 use skein_releases::target::{VolumeChange, target};
 
@@ -29,7 +30,7 @@ impl Preview {
         let change = Change::Deploy(Box::new(Deployment { may_detach_volumes: true, ..deployment }));
         // The cluster gives the release its real number.
         let target = target(change, u32::MAX, &History::default(), inventory, fastrand::u64(..));
-        if let Err(TargetError::EmptyRegion { region, .. }) = &target {
+        if let Err(TargetError::Placement(PlacementError::EmptyRegion { region, .. })) = &target {
             Regions::default().find(region)?;
         }
         let target = target?;

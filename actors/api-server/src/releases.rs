@@ -220,11 +220,13 @@ fn check_allowed(facts: &Facts, caller: Caller, change: &Change) -> Result<(), A
 fn refusal(state: &ApiState, error: TargetError) -> ApiError {
     let refused = ApiError::unprocessable(error.to_string());
     match error {
-        TargetError::EmptyRegion { region, .. } => match state.node().regions.find(&region) {
-            Ok(_) => refused.with_code("insufficient_capacity"),
-            Err(unknown) => ApiError::bad_request(unknown.to_string()),
-        },
-        TargetError::NoNode => refused.with_code("insufficient_capacity"),
+        TargetError::Placement(skein_releases::placement::PlacementError::EmptyRegion { region, .. }) => {
+            match state.node().regions.find(&region) {
+                Ok(_) => refused.with_code("insufficient_capacity"),
+                Err(unknown) => ApiError::bad_request(unknown.to_string()),
+            }
+        }
+        TargetError::Placement(_) => refused.with_code("insufficient_capacity"),
         TargetError::Unreadable(_) => ApiError::internal(refused.message),
         _ => refused,
     }

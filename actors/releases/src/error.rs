@@ -5,6 +5,7 @@ use skein_model::{MachineId, NodeName, ProcessGroup, RegionCode, VolumeId};
 use crate::fleet::FleetError;
 use crate::health::Unhealthy;
 use crate::history::UnreadableRelease;
+use crate::placement::PlacementError;
 
 /// Why a change is refused. Nothing has changed then.
 #[derive(Debug, thiserror::Error)]
@@ -35,15 +36,8 @@ pub enum TargetError {
     LongDrain(u64),
     #[error("the configurations of a release may have {0} MiB together")]
     TooLarge(usize),
-    #[error("no node in {region} accepts Machines; there are nodes in {others}: name regions with --regions")]
-    EmptyRegion { region: String, others: String },
-    #[error(
-        "the image is not for the architecture of any node{}{region}; deploy an index that has it, or name other regions",
-        if region.is_empty() { "" } else { " in " }
-    )]
-    ForeignImage { region: String },
-    #[error("no node accepts Machines: all are draining or dead; see `skein status`")]
-    NoNode,
+    #[error("{0}{advice}", advice = if matches!(.0, PlacementError::EmptyRegion { .. }) { ": name regions with --regions" } else { "" })]
+    Placement(PlacementError),
     #[error("node {1} has the volume {0} and does not answer; see `skein status`")]
     VolumeAway(VolumeId, NodeName),
     #[error(

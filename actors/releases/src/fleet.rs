@@ -10,7 +10,8 @@ use skein_model::machine::{MachineConfig, MachineJson};
 use skein_model::{AppId, MachineId, NodeName, NodeNumber, VolumeId};
 use tokio::sync::watch;
 
-use crate::inventory::{KnownNode, KnownVolume};
+use crate::inventory::KnownVolume;
+use crate::placement::KnownNode;
 
 /// Each has the message of the node that was asked.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

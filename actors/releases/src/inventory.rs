@@ -1,38 +1,14 @@
 //! An app's Machines and volumes, and the nodes, at one moment.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use skein_clock as clock;
 use skein_model::facts::Facts;
-use skein_model::image::Digest;
-use skein_model::machine::{MachineConfig, MachineJson};
+use skein_model::machine::MachineJson;
 use skein_model::{AppId, MachineId, NodeName, VolumeId};
 
 use crate::machine::{ObservedMachine, Role};
-
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct KnownNode {
-    pub name: NodeName,
-    pub region: String,
-    pub is_alive: bool,
-    pub is_draining: bool,
-    /// Of all apps.
-    pub machines: usize,
-    /// The app's images that are for other architectures.
-    pub foreign_images: BTreeSet<Digest>,
-}
-
-impl KnownNode {
-    pub(crate) fn accepts_machines(&self) -> bool {
-        self.is_alive && !self.is_draining
-    }
-
-    pub(crate) fn accepts(&self, config: &MachineConfig) -> bool {
-        let is_foreign =
-            || config.image_ref().digest.parse().is_ok_and(|image| self.foreign_images.contains(&image));
-        self.accepts_machines() && (self.foreign_images.is_empty() || !is_foreign())
-    }
-}
+use crate::placement::KnownNode;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KnownVolume {
@@ -100,13 +76,4 @@ impl Inventory {
     pub(crate) fn node(&self, name: &NodeName) -> Option<&KnownNode> {
         self.nodes.iter().find(|node| node.name == *name)
     }
-}
-
-/// The node of a region that gets its next Machine with this configuration.
-pub(crate) fn emptiest<'a>(
-    nodes: &'a [KnownNode],
-    region: &str,
-    config: &MachineConfig,
-) -> Option<&'a KnownNode> {
-    nodes.iter().filter(|node| node.region == region && node.accepts(config)).min_by_key(|node| node.machines)
 }

@@ -8,6 +8,7 @@ pub mod health;
 pub mod history;
 pub mod inventory;
 mod machine;
+pub mod placement;
 pub mod plan;
 pub mod record;
 mod remembered;

@@ -4,6 +4,7 @@ mod counts;
 mod planned_machines;
 mod rollback;
 mod volumes;
+mod warnings;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,12 +17,13 @@ use skein_model::{ProcessGroup, VolumeId};
 
 use self::counts::{counts, fill, spread};
 pub(crate) use self::planned_machines::PlannedMachines;
-use self::planned_machines::{check_count, primary_region};
+use self::planned_machines::check_count;
 pub use self::volumes::VolumeChange;
 use crate::error::TargetError;
 use crate::history::{Entry, History, Sources};
 use crate::inventory::Inventory;
 use crate::machine::{Role, exists, stamped};
+use crate::placement::primary_region;
 
 /// The metadata key of a configuration whose size `skein scale` has set. Deploys keep such a size.
 pub const SCALED_KEY: &str = "skein_scaled";
@@ -187,7 +189,8 @@ impl Draft<'_> {
         self.target.counts = counts(&self.target.groups, &self.planned_machines.machines);
         for (group, total) in totals {
             check_count(total.into())?;
-            let home = primary_region(known_group(&mut self.target.groups, &group)?);
+            let home =
+                primary_region(&known_group(&mut self.target.groups, &group)?.config).unwrap_or_default();
             let with_volumes = self
                 .planned_machines
                 .machines
@@ -265,6 +268,9 @@ impl Draft<'_> {
             }
         }
         target.counts = counts(&target.groups, &planned_machines.machines);
+        if target.restart.is_none() {
+            target.notes.extend(warnings::shared_servers(&planned_machines.machines));
+        }
         target.machines = Some(planned_machines.machines);
         if target.moved.is_none() {
             let changes = VolumeChange::all(&target, planned_machines.inventory).into_iter();

@@ -13,8 +13,9 @@ use skein_testing as testing;
 use ulid::Ulid;
 
 use crate::TargetError;
-use crate::inventory::{Inventory, KnownNode, KnownVolume};
+use crate::inventory::{Inventory, KnownVolume};
 use crate::machine::expected_config;
+use crate::placement::KnownNode;
 use crate::record::{AppReport, Request, members, next_number};
 
 pub(crate) const APP: AppId = AppId(Ulid(7));
@@ -74,14 +75,7 @@ impl App {
     }
 
     pub(crate) fn begin(&mut self, change: Value, secrets: SecretsChange) -> Result<Target, TargetError> {
-        let nodes = self.facts.nodes().map(|node| KnownNode {
-            name: node.name.clone(),
-            region: node.region.to_string(),
-            is_alive: true,
-            is_draining: false,
-            machines: 0,
-            foreign_images: Default::default(),
-        });
+        let nodes = self.facts.nodes().map(|node| KnownNode::new(node.name.clone(), node.region.as_str()));
         let inventory = Inventory::new(
             &self.machines,
             KnownVolume::all(&self.facts, APP),

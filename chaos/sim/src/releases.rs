@@ -111,8 +111,9 @@ impl Simulation {
         let begun = AppReport::of(&host).await?.begin(&facts, APP, host.number(), request);
         self.world.get().nodes.iter_mut().for_each(|node| node.is_draining = false);
         // This user does not accept a rollback that leaves Machines out.
-        let Some((command, target)) =
-            begun.ok().filter(|(_, target)| target.notes.iter().all(|note| !note.starts_with("warning")))
+        let Some((command, target)) = begun
+            .ok()
+            .filter(|(_, target)| target.notes.iter().all(|note| !note.contains("does not return")))
         else {
             self.happenings.push(format!("{kind}: refused"));
             return Ok(());

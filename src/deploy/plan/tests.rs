@@ -8,7 +8,8 @@ use skein_api_types::releases::{Deployment, Group, Options, Strategy};
 use skein_app_config::load;
 use skein_model::machine::{ImageRef, MachineJson, MachineState};
 use skein_model::{MachineId, VersionId};
-use skein_releases::inventory::{Inventory, KnownNode};
+use skein_releases::inventory::Inventory;
+use skein_releases::placement::KnownNode;
 use skein_releases::plan::Step;
 
 use super::{
@@ -85,14 +86,7 @@ fn preview(
         .collect();
     let regions = regions.iter().map(|region| region.clone().unwrap_or_default()).collect();
     let options = Options { strategy: Strategy::Immediate, ..Options::default() };
-    let node = |region: &&str| KnownNode {
-        name: format!("{region}-1").parse().unwrap(),
-        region: region.to_string(),
-        is_alive: true,
-        is_draining: false,
-        machines: 0,
-        foreign_images: Default::default(),
-    };
+    let node = |region: &&str| KnownNode::new(format!("{region}-1").parse().unwrap(), region);
     let inventory = Inventory::new(existing, Vec::new(), open.iter().map(node).collect(), 0);
     Preview::of(
         Deployment { groups, regions, is_default_region, options, ..Deployment::default() },

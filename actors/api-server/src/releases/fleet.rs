@@ -19,7 +19,8 @@ use skein_model::isolation::Isolation;
 use skein_model::machine::{GoDuration, MachineJson};
 use skein_model::{AppId, MachineId, NodeName, NodeNumber, Random as _, VolumeId};
 use skein_releases::fleet::{Fleet, FleetError, Launch, Order};
-use skein_releases::inventory::{KnownNode, KnownVolume};
+use skein_releases::inventory::KnownVolume;
+use skein_releases::placement::KnownNode;
 
 use crate::auth::Caller;
 use crate::error::ApiError;
@@ -210,16 +211,9 @@ impl Fleet for NodeFleet {
         let facts = self.state.facts();
         let mut nodes: Vec<_> = facts.nodes().collect();
         nodes.sort_by_cached_key(|node| own.regions.distance_km(own.region, node.region) as u32);
-        let known = nodes.into_iter().map(|node| {
-            let view = cluster_view.nodes.get(&node.number);
-            KnownNode {
-                name: node.name.clone(),
-                region: view.map_or(node.region, |view| view.record.region).to_string(),
-                is_alive: view.is_some_and(|view| view.alive),
-                is_draining: view.is_some_and(|view| view.record.draining),
-                machines: view.map_or(0, |view| view.machines.len()),
-                foreign_images: foreign_images.remove(&node.number).unwrap_or_default(),
-            }
+        let known = nodes.into_iter().map(|node| KnownNode {
+            foreign_images: foreign_images.remove(&node.number).unwrap_or_default(),
+            ..KnownNode::of(node, &cluster_view)
         });
         Ok(known.collect())
     }

@@ -11,8 +11,8 @@ use super::context::{LAST_LINES, Run};
 use crate::error::{RolloutError, TargetError};
 use crate::fleet::{Fleet, Launch};
 use crate::health::{self, DEFAULT_WAIT};
-use crate::inventory::emptiest;
 use crate::machine::Role;
+use crate::placement::place_command;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The lines that are reported as they appear. The cluster store stores them, so of further ones only the last are.
@@ -87,8 +87,7 @@ impl<F: Fleet> Run<F> {
         let Job { what, config, by_operator, region, limit, key } = job;
         let failed = |reason: String| RolloutError::CommandFailed { what: what.clone(), reason };
         let nodes = self.fleet.nodes().await?;
-        let node = emptiest(&nodes, region, &config).or(nodes.iter().find(|node| node.accepts(&config)));
-        let node = &node.ok_or(TargetError::NoNode)?.name;
+        let node = &place_command(&nodes, &config, region).map_err(TargetError::Placement)?;
         let config = self.stamped(&config, self.target.version, Role::Command);
         let launch = Launch { config, by_operator, starts: true, is_cordoned: false, drain: None };
         let creation =

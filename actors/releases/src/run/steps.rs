@@ -9,12 +9,12 @@ use skein_model::{MachineId, NodeName};
 use tokio::time::{Instant, sleep};
 
 use super::context::{Run, retry};
-use crate::error::RolloutError;
+use crate::error::{RolloutError, TargetError};
 use crate::fleet::{Fleet, FleetError, Launch, Order};
 use crate::health::condition;
 use crate::history::History;
-use crate::inventory::emptiest;
 use crate::machine::{self, ObservedMachine, Role};
+use crate::placement::{Needs, PlacementError, place};
 use crate::target::PlannedMachines;
 
 /// The time for requests in flight, unless `drain_timeout` is set.
@@ -65,10 +65,27 @@ impl<F: Fleet> Run<F> {
         is_cordoned: bool,
     ) -> Result<(), RolloutError> {
         if role.is_temporary() {
-            // A region whose nodes drain gets no requests that a surge Machine could take.
             let nodes = self.fleet.nodes().await?;
             let source = self.sources.of(&wanted).ok_or(RolloutError::NoConfig(wanted.id))?;
-            let Some(node) = emptiest(&nodes, &wanted.region, &source.group.config) else { return Ok(()) };
+            let needs =
+                Needs { region: Some(&wanted.region), ..Needs::of_machine(&source.group.config, &nodes) };
+            let node = match place(&nodes, &needs) {
+                Ok(node) => node,
+                Err(error @ PlacementError::Full(_)) if role == Role::Canary => {
+                    return Err(TargetError::Placement(error).into());
+                }
+                Err(error @ PlacementError::Full(_)) => {
+                    self.note(format!("warning: no surge Machine serves during the update: {error}"));
+                    return Ok(());
+                }
+                // A region whose nodes drain gets no requests that a surge Machine could take, and the update reports an image
+                // that does not fit.
+                Err(
+                    PlacementError::NoNode
+                    | PlacementError::EmptyRegion { .. }
+                    | PlacementError::ForeignImage { .. },
+                ) => return Ok(()),
+            };
             wanted = Assignment {
                 id: MachineId::from_bits(self.fleet.random()),
                 node: node.name.clone(),

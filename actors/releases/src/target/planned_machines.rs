@@ -9,8 +9,9 @@ use skein_model::{MachineId, ProcessGroup, Random as _, VolumeId};
 use super::counts::Counts;
 use crate::error::TargetError;
 use crate::history::{History, Sources};
-use crate::inventory::{Inventory, KnownNode, KnownVolume, emptiest};
+use crate::inventory::{Inventory, KnownVolume};
 use crate::machine::can_double;
+use crate::placement::{KnownNode, Needs, place};
 
 /// The Machines that releases give one app.
 const MAX_MACHINES: u64 = 500;
@@ -23,18 +24,13 @@ pub(super) fn check_count(count: u64) -> Result<(), TargetError> {
     }
 }
 
-/// Empty if the app names none.
-pub(super) fn primary_region(group: &Group) -> String {
-    group.config.env.get("PRIMARY_REGION").map(|region| region.to_ascii_lowercase()).unwrap_or_default()
-}
-
 pub(crate) struct PlannedMachines<'a> {
     /// The oldest first.
     pub(crate) machines: Vec<Assignment>,
     pub(super) inventory: &'a Inventory,
     pub(super) entropy: Entropy,
     /// With the new Machines counted in.
-    nodes: Vec<KnownNode>,
+    pub(super) nodes: Vec<KnownNode>,
     /// A volume that a release takes from one Machine is not free for another, so that it can return.
     holders: BTreeMap<VolumeId, MachineId>,
     /// Who had each volume last, with a number that grows with the time since then.
@@ -90,14 +86,7 @@ impl<'a> PlannedMachines<'a> {
     pub(super) fn fit(&mut self, target: &Target, sources: &Sources) -> Result<(), TargetError> {
         check_count(target.counts.values().flat_map(Counts::values).map(|count| u64::from(*count)).sum())?;
         let mut missing = target.counts.clone();
-        // With volumes the oldest Machines stay, and otherwise those that serve.
-        let mut ranked = self.machines.clone();
-        ranked.sort_by_cached_key(|machine| {
-            let seen = self.inventory.machine(machine.id)?;
-            let rank = (seen.actual.version != machine.version, !seen.is_reachable, !seen.serves());
-            machine.volumes.is_empty().then_some(rank)
-        });
-        for machine in ranked {
+        for machine in self.by_precedence() {
             let counts = missing.entry(machine.group).or_default();
             // In reverse, a named region comes before any region.
             let mut places = counts.iter_mut().rev().filter(|(_, count)| **count > 0);
@@ -125,25 +114,49 @@ impl<'a> PlannedMachines<'a> {
         Ok(())
     }
 
+    /// The Machines, those first that stay longest. With volumes these are the oldest. Otherwise they are those that
+    /// serve, and among them one of each node before a second one.
+    fn by_precedence(&self) -> Vec<Assignment> {
+        let mut on_node = BTreeMap::new();
+        let mut ranked = Vec::new();
+        for machine in &self.machines {
+            let rank = match self.inventory.machine(machine.id) {
+                Some(seen) if machine.volumes.is_empty() => {
+                    let state = (seen.actual.version != machine.version, !seen.is_reachable, !seen.serves());
+                    let turn: &mut usize = on_node.entry((&machine.group, &machine.node, state)).or_default();
+                    *turn += 1;
+                    Some((state, *turn))
+                }
+                Some(_) | None => None,
+            };
+            ranked.push((rank, machine.clone()));
+        }
+        ranked.sort_by_key(|(rank, _)| *rank);
+        ranked.into_iter().map(|(_, machine)| machine).collect()
+    }
+
     /// With `bluegreen`, new Machines take the places of those that would be updated.
     pub(super) fn double(&mut self, target: &Target, sources: &Sources) -> Result<(), TargetError> {
         if target.options.strategy != Strategy::Bluegreen {
             return Ok(());
         }
-        for (index, machine) in self.machines.clone().into_iter().enumerate() {
+        let mut replaced = Vec::new();
+        for (index, machine) in std::mem::take(&mut self.machines).into_iter().enumerate() {
             if let Some(seen) = self.inventory.machine(machine.id)
                 && let Some(source) = sources.of(&machine)
                 && seen.is_reachable
                 && sources.is_outdated(&seen.actual, &machine)
                 && can_double(source.group)
             {
-                self.machines[index] = self.place(
-                    (&machine.group, source.group),
-                    &machine.region,
-                    source.version,
-                    BTreeMap::new(),
-                )?;
+                replaced.push((index, machine, source));
+            } else {
+                self.machines.push(machine);
             }
+        }
+        // Only the Machines that stay are siblings of the new ones.
+        for (index, old, source) in replaced {
+            let new = self.place((&old.group, source.group), &old.region, source.version, BTreeMap::new())?;
+            self.machines.insert(index, new);
         }
         Ok(())
     }
@@ -165,10 +178,10 @@ impl<'a> PlannedMachines<'a> {
                 let node = self.inventory.node(&volume.node).filter(|node| node.is_alive);
                 node.ok_or_else(|| TargetError::VolumeAway(volume.id.clone(), volume.node.clone()))?
             }
-            None => self.choose_node(region, group)?,
+            None => self.choose_node(region, name, group)?,
         };
         let KnownNode { name: node, region, .. } = node.clone();
-        self.nodes.iter_mut().filter(|known| known.name == node).for_each(|known| known.machines += 1);
+        self.nodes.iter_mut().filter(|known| known.name == node).for_each(|known| known.plan(&group.config));
         Ok(Assignment {
             id,
             group: name.clone(),
@@ -181,20 +194,19 @@ impl<'a> PlannedMachines<'a> {
         })
     }
 
-    fn choose_node(&self, region: &str, group: &Group) -> Result<&KnownNode, TargetError> {
-        let open =
-            || self.nodes.iter().filter(|node| node.accepts_machines()).map(|node| node.region.as_str());
-        open().next().ok_or(TargetError::NoNode)?;
-        let in_region = |region: &str| emptiest(&self.nodes, region, &group.config);
-        let node = match region {
-            "" => in_region(&primary_region(group)).or_else(|| open().find_map(in_region)),
-            region => in_region(region),
+    fn choose_node(
+        &self,
+        region: &str,
+        name: &ProcessGroup,
+        group: &Group,
+    ) -> Result<&KnownNode, TargetError> {
+        let siblings = self.machines.iter().filter(|machine| machine.group == *name);
+        let needs = Needs {
+            region: (!region.is_empty()).then_some(region),
+            siblings: siblings.map(|machine| machine.node.clone()).collect(),
+            ..Needs::of_machine(&group.config, &self.nodes)
         };
-        if node.is_none() && open().any(|open| region.is_empty() || open == region) {
-            return Err(TargetError::ForeignImage { region: region.to_owned() });
-        }
-        let others = || Vec::from_iter(open().collect::<BTreeSet<_>>()).join(", ");
-        node.ok_or_else(|| TargetError::EmptyRegion { region: region.to_owned(), others: others() })
+        place(&self.nodes, &needs).map_err(TargetError::Placement)
     }
 
     /// Whether the volume exists, and no other Machine has it.

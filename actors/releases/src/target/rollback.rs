@@ -1,5 +1,7 @@
 //! Brings back the Machines of an earlier release: their numbers, their regions and their volumes.
 
+use std::collections::BTreeMap;
+
 use skein_api_types::releases::Assignment;
 
 use super::planned_machines::PlannedMachines;
@@ -16,7 +18,11 @@ impl PlannedMachines<'_> {
     ) -> Result<Vec<String>, TargetError> {
         let heirs = self.take_heirs(earlier);
         let mut missing = Vec::new();
-        for (wanted, heir) in earlier.iter().zip(heirs) {
+        let mut pairs: Vec<_> = earlier.iter().zip(heirs).enumerate().collect();
+        // New Machines come last, so that they are placed apart from all that stay.
+        pairs.sort_by_key(|(_, (_, heir))| heir.is_none());
+        let mut ages = BTreeMap::new();
+        for (age, (wanted, heir)) in pairs {
             let Some(source) = sources.of(wanted) else { continue };
             let mut volumes = wanted.volumes.clone();
             volumes.retain(|_, volume| self.is_free(volume, heir.as_ref().map(|heir| heir.id)));
@@ -36,10 +42,14 @@ impl PlannedMachines<'_> {
                 }
             };
             match restored {
-                Ok(machine) => self.machines.push(machine),
+                Ok(machine) => {
+                    ages.insert(machine.id, age);
+                    self.machines.push(machine);
+                }
                 Err(error) => missing.push((wanted, error)),
             }
         }
+        self.machines.sort_by_key(|machine| ages.get(&machine.id).copied());
         self.equip(sources);
         // A server that is gone must not block the way back, as long as each group keeps a Machine.
         let warning = |(Assignment { group, region, .. }, error): (&Assignment, TargetError)| {

@@ -143,6 +143,7 @@ impl PlannedMachines<'_> {
         let Some(node) = inventory.node(&to).filter(|node| node.accepts_machines()) else {
             return Err(TargetError::NotAccepting(to));
         };
+        node.check_room().map_err(TargetError::Placement)?;
         let machine = holder.map(|holder| MovedMachine {
             id: holder.actual.id,
             successor: self.new_id(),

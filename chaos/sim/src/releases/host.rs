@@ -10,7 +10,8 @@ use skein_model::facts::{Command, Deferred, Facts, Volume, Work};
 use skein_model::machine::{MachineJson, MachineState};
 use skein_model::{AppId, MachineId, NodeName, NodeNumber, Random as _, VersionId, VolumeId};
 use skein_releases::fleet::{Fleet, FleetError, Host, Launch, LocalStatus, LocalTask, Order};
-use skein_releases::inventory::{KnownNode, KnownVolume};
+use skein_releases::inventory::KnownVolume;
+use skein_releases::placement::KnownNode;
 use skein_releases::remembered_machines;
 use tokio::sync::watch;
 use tokio::time::sleep;
@@ -181,12 +182,10 @@ impl Fleet for SimHost {
     async fn nodes(&self) -> Result<Vec<KnownNode>, FleetError> {
         let world = self.world.get();
         let known = world.nodes.iter().enumerate().map(|(index, node)| KnownNode {
-            name: node.name.clone(),
-            region: REGIONS[index].to_owned(),
             is_alive: world.seems_alive(self.index, index),
             is_draining: node.is_draining,
             machines: node.machines.len(),
-            foreign_images: Default::default(),
+            ..KnownNode::new(node.name.clone(), REGIONS[index])
         });
         Ok(known.collect())
     }
