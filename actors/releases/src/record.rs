@@ -2,9 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use skein_api_types::releases::{Change, Target};
+use skein_api_types::releases::{Change, CommandMachine, Target};
 use skein_model::facts::{
-    Command, Facts, MAX_RELEASE_BYTES, ROLLOUTS_LEVEL, Release, ReleaseStatus, ReleasedMachine, SecretsChange,
+    Command, Facts, MAX_RELEASE_BYTES, PLACEMENT_LEVEL, ROLLOUTS_LEVEL, Release, ReleaseStatus,
+    ReleasedMachine, SecretsChange,
 };
 use skein_model::machine::MachineJson;
 use skein_model::{AppId, MachineId, NodeNumber};
@@ -14,6 +15,7 @@ use crate::fleet::{Fleet, FleetError};
 use crate::history::History;
 use crate::inventory::Inventory;
 use crate::machine::{Role, exists};
+use crate::placement::place_command;
 use crate::target;
 
 /// What a caller asks for.
@@ -61,10 +63,23 @@ impl AppReport {
             Change::Attach { .. } => "attach volumes".to_owned(),
             Change::Move { to, .. } => format!("move to {to}"),
         };
-        let target = Target {
+        let mut target = Target {
             call_id,
             ..target::target(change, next_number(facts, app), &history, &self.inventory, self.seed)?
         };
+        if let Some(command) = &target.options.release_command
+            && facts.level() >= PLACEMENT_LEVEL
+        {
+            let node = place_command(
+                &self.inventory.nodes,
+                &command.config,
+                command.region.as_deref().unwrap_or_default(),
+            );
+            target.command = Some(CommandMachine {
+                id: MachineId::from_bits(self.seed),
+                node: node.map_err(TargetError::Placement)?,
+            });
+        }
         let release = Release {
             status: if target.options.release_command.is_some() {
                 ReleaseStatus::Preparing

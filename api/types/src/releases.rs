@@ -265,6 +265,13 @@ pub struct MovedMachine {
     pub takes_requests: bool,
 }
 
+/// The Machine in which a command runs once.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CommandMachine {
+    pub id: MachineId,
+    pub node: NodeName,
+}
+
 /// What a release wants.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -291,6 +298,9 @@ pub struct Target {
     pub moved: Option<Move>,
     /// The first lines of its log.
     pub notes: Vec<String>,
+    /// Where the release command runs, so that another driver can follow it. `None` below format level 5.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub command: Option<CommandMachine>,
 }
 
 impl Target {

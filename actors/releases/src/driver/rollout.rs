@@ -129,11 +129,9 @@ impl<H: Host> Rollout<'_, H> {
     }
 
     async fn try_and_commit(&self) -> Result<(), RolloutError> {
-        let Release { app, number, driver, status, by_operator, .. } = *self.release;
+        let Release { app, number, driver, status, .. } = *self.release;
         if status == ReleaseStatus::Preparing {
-            self.begin_once("release command").await?;
-            self.run.traced("run the release command", self.run.release_command(by_operator)).await?;
-            self.journal.record(with_status(ReleaseStatus::Running, None)).await;
+            self.run.traced("run the release command", self.release_command()).await?;
         }
         if let Some(mover) = self.mover() {
             self.begin_once("move").await?;
@@ -148,6 +146,31 @@ impl<H: Host> Rollout<'_, H> {
             insist(self.host, Command::CommitRollout { app, number, driver }).await;
         }
         Ok(())
+    }
+
+    /// Runs the release command once, however often the driver changes, and records its success.
+    async fn release_command(&self) -> Result<(), RolloutError> {
+        let Self { run, release, journal, .. } = self;
+        let (Some(machine), Some(job)) = (&run.target.command, run.release_job(release.by_operator)) else {
+            self.begin_once("release command").await?;
+            run.release_command(release.by_operator).await?;
+            journal.record(with_status(ReleaseStatus::Running, None)).await;
+            return Ok(());
+        };
+        // After this line the Machine is never created again, although it may be gone.
+        let started = format!("the release command runs in Machine {} on {}", machine.id, machine.node);
+        if !release.log.contains(&started) {
+            run.start_release_command(&job).await?;
+            run.note(started);
+            journal.record(ReleaseProgress::default()).await;
+        }
+        let known_lines = release.log.iter().filter(|line| line.starts_with("  ")).count();
+        let result = run.follow_job(&job, machine, known_lines).await;
+        // Only the Machine has the result so far. A driver that was replaced does not get past this write, so it can't
+        // end a command that its successor follows.
+        let status = if result.is_ok() { ReleaseStatus::Running } else { ReleaseStatus::Preparing };
+        journal.record(with_status(status, None)).await;
+        result.and(run.end_job(&job, machine).await)
     }
 
     /// For work that must not be repeated. The line tells a node which continues the release that it has begun.
