@@ -186,6 +186,7 @@ async fn plan_and_deploy(client: &Client, deploy: Deploy) -> anyhow::Result<Outc
             options,
             scope: deploy.rollout.scope(),
             may_detach_volumes: false,
+            may_replace_volumes: deploy.rollout.confirmed.is_given(),
         })
     };
     let preview = Preview::of(change(&contents)?, &inventory)?;

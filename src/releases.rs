@@ -46,7 +46,8 @@ enum ReleasesCommand {
         /// rolling, immediate, canary or bluegreen [default: that of the release's fly.toml]
         #[arg(long)]
         strategy: Option<Strategy>,
-        /// Lets other volumes replace those of the release that are gone
+        /// Allows that the app is left without Machines or a volume unattached, and that other volumes replace those of
+        /// the release that are gone
         #[arg(short, long)]
         yes: bool,
         #[command(flatten)]

@@ -33,8 +33,8 @@ pub(crate) enum ScaleCommand {
         max_per_region: Option<u32>,
         #[command(flatten)]
         of: GroupArgs,
-        /// Scaling asks nothing, but scripts for flyctl and for earlier versions pass this
-        #[arg(short, long, alias = "auto-confirm", hide = true)]
+        /// Lets an empty or an older volume replace one that was lost with a node
+        #[arg(short, long, alias = "auto-confirm")]
         yes: bool,
     },
     /// Shows the numbers and the sizes of Machines
@@ -95,7 +95,7 @@ pub(crate) async fn run(command: ScaleCommand, ctx: &Ctx) -> anyhow::Result<()> 
             let guest = Guest { cpu_kind, cpus: Some(size.cpus), memory_mb, ..Guest::default() };
             (of.app.name()?, Change::Size { group: of.process_group, guest })
         }
-        ScaleCommand::Count { counts: given, region: regions, max_per_region, of, yes: _ } => {
+        ScaleCommand::Count { counts: given, region: regions, max_per_region, of, yes } => {
             let app = of.app.name()?;
             let mut counts = BTreeMap::new();
             let groups = releases::current_target(&client, &app).await?.groups;
@@ -115,7 +115,7 @@ pub(crate) async fn run(command: ScaleCommand, ctx: &Ctx) -> anyhow::Result<()> 
                     "warning: with 0 Machines, group {group} serves nothing there until `skein scale count 1` or a deploy; its volumes stay"
                 ));
             }
-            (app, Change::Count { counts, regions, max_per_region })
+            (app, Change::Count { counts, regions, max_per_region, may_replace_volumes: yes })
         }
     };
     releases::release(&client, &app, &change).await?;

@@ -62,7 +62,8 @@ fn volume_leaves_its_machine_only_with_consent_and_returns_with_a_rollback() {
     deploy(&app, "--copy --yes").expect_success();
     assert_eq!(app.exec("ls /data").expect_success(), "");
 
-    app.skein(&["releases", "rollback"]).expect_success();
+    assert!(app.skein(&["releases", "rollback"]).refused().contains("unattached"));
+    app.skein(&["releases", "rollback", "--yes"]).expect_success();
     assert_eq!(app.exec("cat /data/table").expect_success(), "orders\n");
 }
 

@@ -16,8 +16,8 @@ use skein_entropy::Entropy;
 use skein_images::{CLUSTER_REGISTRY, ImageName};
 use skein_machine::validate::check_and_set_defaults;
 use skein_model::facts::{
-    ADDRESSES_LEVEL, App, Command, DueRestart, Facts, RELEASES_LEVEL, ROLLOUTS_LEVEL, Refusal, Release,
-    SecretsChange,
+    ADDRESSES_LEVEL, App, Command, DueRestart, Facts, PLACEMENT_LEVEL, RELEASES_LEVEL, ROLLOUTS_LEVEL,
+    Refusal, Release, SecretsChange,
 };
 use skein_model::machine::DIRECTORY_KEY;
 use skein_model::service::ServicePorts;
@@ -204,6 +204,8 @@ async fn begin(
 fn check_allowed(facts: &Facts, caller: Caller, change: &Change) -> Result<(), ApiError> {
     let level = match change {
         Change::Move { .. } => caller.require_operator().map(|()| ROLLOUTS_LEVEL)?,
+        Change::Replace { .. } => caller.require_operator().map(|()| PLACEMENT_LEVEL)?,
+        Change::Exchange { .. } => PLACEMENT_LEVEL,
         Change::Restart { .. } | Change::Attach { .. } => ROLLOUTS_LEVEL,
         Change::Deploy(deployment) if deployment.scope != Scope::default() => ROLLOUTS_LEVEL,
         Change::Deploy(_) | Change::Rollback { .. } | Change::Count { .. } | Change::Size { .. } => {

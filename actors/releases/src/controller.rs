@@ -9,6 +9,7 @@ mod missed;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use skein_model::AppId;
 use skein_model::facts::Facts;
 use skein_progress as progress;
 use tokio::task::{self, JoinSet};
@@ -16,8 +17,10 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use self::action::{Action, Subject};
 use self::decide::{ControllerInput, Decision, decide};
+use self::missed::OwnMachines;
 use crate::error::RolloutError;
 use crate::fleet::{Host, LocalTask};
+use crate::machine::exists;
 
 /// How often Machines are looked at. A change of the cluster store is seen at once.
 const INTERVAL: Duration = Duration::from_millis(500);
@@ -92,6 +95,33 @@ pub async fn run(host: impl Host) {
             },
             () = next_check => {}
         }
+    }
+}
+
+/// Tells the cluster store which Machines and volumes an app has on this node. [`run`] does so within a second, but a
+/// caller that has changed them may remove the node before that.
+pub async fn report(host: &impl Host, app: AppId) -> Result<(), RolloutError> {
+    loop {
+        let own = host.own_machines().into_iter().filter(|(owner, machine)| *owner == app && exists(machine));
+        let mut machines: Vec<_> = own.map(|(_, machine)| machine).collect();
+        let facts = &host.current_facts();
+        machines.retain(|machine| !facts.is_destroyed(machine.id));
+        // The driver of a release records the Machines at its end.
+        if !facts.latest_release(app).is_some_and(|latest| latest.status.has_ended()) {
+            return Ok(());
+        }
+        let own = OwnMachines {
+            facts,
+            node: host.number(),
+            app,
+            machines: &machines,
+            now_ms: host.local_status().now_ms,
+        };
+        let Some(action @ (Action::Report { .. } | Action::ReportMounts { .. })) = own.follow_release()?
+        else {
+            return Ok(());
+        };
+        Box::pin(act::act(host.clone(), action)).await?;
     }
 }
 

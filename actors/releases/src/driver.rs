@@ -2,7 +2,9 @@
 
 mod journal;
 mod moves;
+mod replacements;
 mod rollout;
+mod unlisted;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,6 +24,10 @@ const HANDOVER_TIME: Duration = Duration::from_secs(2);
 
 /// Runs until it is dropped, or the cluster store ends.
 pub async fn run(host: impl Host) {
+    tokio::join!(drive_all(host.clone()), replacements::run(&host));
+}
+
+async fn drive_all(host: impl Host) {
     let mut states = host.facts();
     let mut tasks = JoinSet::new();
     let mut away_since = BTreeMap::new();

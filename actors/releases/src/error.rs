@@ -1,5 +1,6 @@
 //! Why a release does not begin, and why one fails.
 
+use skein_api_types::releases::LostVolumeJson;
 use skein_model::{MachineId, NodeName, ProcessGroup, RegionCode, VolumeId};
 
 use crate::fleet::FleetError;
@@ -52,6 +53,20 @@ pub enum TargetError {
         "name one volume for each mount of a process group, all on one node, and with --process-group if several groups fit"
     )]
     VolumesFitNoGroup,
+    #[error(
+        "volume {0} is on another node than the Machine; copy it with `skein volumes fork {0} --node {1} -a APP`"
+    )]
+    VolumeElsewhere(VolumeId, NodeName),
+    #[error("Machine {0} mounts no volume with the name {1}")]
+    NoSuchMount(MachineId, String),
+    #[error("{0}. With --yes the app gets an empty or an older volume instead")]
+    VolumeLost(Box<LostVolumeJson>),
+    #[error("a node has just been removed; try again")]
+    NodesChanged,
+    #[error("no Machine of the app can be replaced now; see `skein status -a APP`")]
+    NothingToReplace,
+    #[error("a rollback to v{to} would leave {loss}; confirm it with --yes{}", way_back(*.harmless))]
+    RollbackLoses { to: u32, loss: RollbackLoss, harmless: Option<u32> },
     #[error("{0} has no volume of this app")]
     NothingToMove(NodeName),
     #[error("{0} has to be alive and drained; see `skein node drain {0}`")]
@@ -60,6 +75,23 @@ pub enum TargetError {
     NotAccepting(NodeName),
     #[error(transparent)]
     Unreadable(#[from] UnreadableRelease),
+}
+
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum RollbackLoss {
+    #[error("the app without Machines")]
+    AllMachines,
+    #[error("the volume {} unattached", Vec::from_iter(.0.iter().map(VolumeId::as_str)).join(" and "))]
+    Volumes(Vec<VolumeId>),
+}
+
+fn way_back(harmless: Option<u32>) -> String {
+    match harmless {
+        Some(number) => format!(
+            ". v{number} is the last release that would not: `skein releases rollback {number} -a APP`"
+        ),
+        None => ". No earlier release that is kept avoids that".to_owned(),
+    }
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -74,6 +106,8 @@ pub enum RolloutError {
         "it can't be tried without {node}, which has not answered for {seconds} s; `wait_timeout` in [deploy] allows more time"
     )]
     NodeStaysAway { node: NodeName, seconds: u64 },
+    #[error("{0} was removed from the cluster meanwhile")]
+    NodeRemoved(NodeName),
     #[error("no Machine has tried it: each was stopped before it was healthy")]
     Untried,
     #[error("{what} failed; {reason}")]

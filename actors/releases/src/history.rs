@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use skein_api_types::releases::{Assignment, Group, Groups, Target, find};
-use skein_model::facts::{Facts, Release, ReleaseStatus};
+use skein_api_types::releases::{Assignment, Edit, Group, Groups, Target, find};
+use skein_model::facts::{Facts, Mounts, Release, ReleaseStatus};
 use skein_model::{AppId, MachineId};
 
 use crate::inventory::Inventory;
@@ -20,14 +20,23 @@ pub struct UnreadableRelease {
 pub struct Entry {
     pub release: Arc<Release>,
     pub target: Target,
+    /// What the nodes have reported since its end.
+    pub mounts: Arc<Mounts>,
 }
 
 impl Entry {
     pub fn of(release: &Arc<Release>) -> Result<Self, UnreadableRelease> {
         match serde_json::from_slice(&release.target) {
-            Ok(target) => Ok(Self { release: Arc::clone(release), target }),
+            Ok(target) => Ok(Self { release: Arc::clone(release), target, mounts: Arc::default() }),
             Err(error) => Err(UnreadableRelease { number: release.number, reason: error.to_string() }),
         }
+    }
+
+    pub(crate) fn with_mounts(facts: &Facts, release: &Arc<Release>) -> Result<Self, UnreadableRelease> {
+        Ok(Self {
+            mounts: facts.mounts(release.app, release.number).cloned().unwrap_or_default(),
+            ..Self::of(release)?
+        })
     }
 
     pub(crate) fn is_complete(&self) -> bool {
@@ -50,7 +59,11 @@ pub struct History(pub(crate) Vec<Entry>);
 
 impl History {
     pub fn of(facts: &Facts, app: AppId) -> Result<Self, UnreadableRelease> {
-        facts.releases_of(app).map(Entry::of).collect::<Result<_, _>>().map(Self)
+        facts
+            .releases_of(app)
+            .map(|release| Entry::with_mounts(facts, release))
+            .collect::<Result<_, _>>()
+            .map(Self)
     }
 
     pub(crate) fn entry(&self, number: u32) -> Option<&Entry> {
@@ -58,7 +71,7 @@ impl History {
     }
 
     /// Without the restarts and moves of an app that was never deployed.
-    fn complete(&self) -> impl DoubleEndedIterator<Item = &Entry> {
+    pub(crate) fn complete(&self) -> impl DoubleEndedIterator<Item = &Entry> {
         self.0.iter().filter(|entry| entry.is_complete() && !entry.target.groups.is_empty())
     }
 
@@ -86,11 +99,14 @@ impl History {
 
     /// The Machines that the app had when a release was succeeded, which includes what users changed by hand.
     pub(crate) fn last_machines_of(&self, entry: &Entry) -> Option<Vec<Assignment>> {
-        let Some(mut machines) =
-            self.entry(entry.release.number + 1).and_then(|next| next.target.before.clone())
-        else {
+        let next = self.entry(entry.release.number + 1).map(|next| &next.target);
+        let Some(Target { before: Some(before), missing, .. }) = next else {
             return entry.target.machines.clone();
         };
+        let mut machines = [&before[..], missing].concat();
+        machines.sort_by_cached_key(|machine| {
+            entry.outcome().iter().position(|other| other.id == machine.id).unwrap_or(usize::MAX)
+        });
         let groups: BTreeSet<_> = machines.iter().map(|machine| machine.group.clone()).collect();
         machines
             .extend(entry.target.wanted().iter().filter(|machine| !groups.contains(&machine.group)).cloned());
@@ -121,6 +137,16 @@ impl History {
                 }
                 (None, false) => {}
             }
+            // Gossip, and the release itself, can be older than the node's last report.
+            if let Some(latest) = latest
+                && !seen.is_reachable
+                && !latest.is_behind(machine.id)
+            {
+                let known = latest.mounts.get(&machine.id).or(recorded
+                    .filter(|recorded| latest.is_complete() && latest.target.changes(recorded))
+                    .map(|recorded| &recorded.volumes));
+                machine.volumes = known.cloned().unwrap_or(machine.volumes);
+            }
             machines.push(machine);
         }
         machines.sort_by_cached_key(|machine| {
@@ -131,7 +157,7 @@ impl History {
 
     /// Whether a release has destroyed this Machine, or was undone after it may have created it.
     pub(crate) fn has_dropped(&self, id: MachineId) -> bool {
-        self.0.iter().any(|Entry { release, target }| {
+        self.0.iter().any(|Entry { release, target, .. }| {
             match (find(target.before(), id), find(target.wanted(), id)) {
                 (Some(_), None) => release.status == ReleaseStatus::Complete && target.machines.is_some(),
                 (None, Some(_)) => release.status == ReleaseStatus::RolledBack,
@@ -176,6 +202,7 @@ impl History {
 pub struct Sources {
     versions: BTreeMap<u32, (Groups, bool)>,
     newest: u32,
+    edits: BTreeMap<MachineId, Edit>,
 }
 
 pub(crate) struct Source<'a> {
@@ -189,6 +216,16 @@ impl Sources {
     pub fn with(mut self, target: &Target, by_operator: bool) -> Self {
         self.versions.insert(target.version, (target.groups.clone(), by_operator));
         Self { newest: target.version, ..self }
+    }
+
+    #[must_use]
+    pub(crate) fn with_edits(self, target: &Target) -> Self {
+        Self { edits: target.edits.clone(), ..self }
+    }
+
+    /// The change by hand that a Machine keeps, or gets back.
+    pub(crate) fn edit_of(&self, machine: &Assignment) -> Option<&Edit> {
+        self.edits.get(&machine.id).filter(|edit| edit.version == machine.version)
     }
 
     /// The newest version stands in for one that has failed, or is not kept.
@@ -205,7 +242,9 @@ impl Sources {
 
     /// Whether a Machine has to be updated, and can be.
     pub(crate) fn is_outdated(&self, actual: &Assignment, wanted: &Assignment) -> bool {
-        let differs = |version| actual.version != version || actual.group != wanted.group;
+        let differs = |version| {
+            actual.version != version || actual.group != wanted.group || wanted.exchanges_volume_of(actual)
+        };
         differs(wanted.version) && self.of(wanted).is_some_and(|source| differs(source.version))
     }
 }

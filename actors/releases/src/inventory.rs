@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use skein_api_types::releases::MissingJson;
 use skein_clock as clock;
 use skein_model::facts::Facts;
 use skein_model::machine::MachineJson;
@@ -37,6 +38,8 @@ pub struct Inventory {
     pub machines: Vec<ObservedMachine>,
     pub volumes: Vec<KnownVolume>,
     pub nodes: Vec<KnownNode>,
+    /// Only for the choice of a target.
+    pub missing: MissingJson,
     pub now_ms: u64,
 }
 
@@ -58,7 +61,7 @@ impl Inventory {
                 actual.volumes.insert(name.map_or(text, ToString::to_string), id);
             }
         }
-        Self { machines, volumes, nodes, now_ms }
+        Self { machines, volumes, nodes, missing: MissingJson::default(), now_ms }
     }
 
     pub fn members(&self) -> impl Iterator<Item = &ObservedMachine> {

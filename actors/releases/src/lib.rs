@@ -2,6 +2,7 @@
 
 pub mod controller;
 pub mod driver;
+mod edits;
 mod error;
 pub mod fleet;
 pub mod health;
@@ -17,7 +18,7 @@ pub mod target;
 #[cfg(test)]
 mod testing;
 
-pub use error::{RolloutError, TargetError};
+pub use error::{RollbackLoss, RolloutError, TargetError};
 pub use machine::{ObservedMachine, RELEASE_GROUP, Role, is_deployed};
-pub use remembered::remembered_machines;
+pub use remembered::{missing, remembered_machines};
 pub use run::{PULL_NOTE, Report, Run};

@@ -102,7 +102,9 @@ impl<'a> Planner<'a> {
             .pairs(target.wanted(), group)
             .into_iter()
             .partition(|(wanted, seen)| sources.is_outdated(&seen.actual, wanted));
-        done.retain(|(wanted, _)| target.changes(wanted));
+        done.retain(|(wanted, _)| {
+            target.changes(wanted) && !(is_new(wanted) && target.stopped.contains(&wanted.id))
+        });
         phases.verify.extend(done.iter().map(|(wanted, _)| Step::verify(wanted)));
 
         let reachable: Vec<_> = outdated.iter().filter(|(_, seen)| seen.is_reachable).collect();

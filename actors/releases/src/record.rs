@@ -16,7 +16,8 @@ use crate::history::History;
 use crate::inventory::Inventory;
 use crate::machine::{Role, exists};
 use crate::placement::place_command;
-use crate::target;
+use crate::remembered::missing;
+use crate::{edits, target};
 
 /// What a caller asks for.
 pub struct Request {
@@ -26,6 +27,19 @@ pub struct Request {
     pub who: String,
     pub by_operator: bool,
     pub call_id: Option<u64>,
+}
+
+impl Request {
+    /// A change that the cluster makes by itself. It has the rights of the release whose configurations it uses.
+    pub fn of_cluster(change: Change) -> Self {
+        Self {
+            change,
+            secrets: SecretsChange::default(),
+            who: "skein".to_owned(),
+            by_operator: true,
+            call_id: None,
+        }
+    }
 }
 
 /// An app as the nodes have just described it.
@@ -60,13 +74,22 @@ impl AppReport {
             Change::Rollback { .. } => format!("rollback to v{}", base.map_or(0, |base| base.release.number)),
             Change::Restart { .. } if secrets.is_empty() => "restart".to_owned(),
             Change::Restart { .. } => "secrets".to_owned(),
-            Change::Attach { .. } => "attach volumes".to_owned(),
+            Change::Attach { .. } | Change::Exchange { .. } => "attach volumes".to_owned(),
+            Change::Replace { leaving: Some(node) } => format!("leave {node}"),
+            Change::Replace { leaving: None } => "replace missing Machines".to_owned(),
             Change::Move { to, .. } => format!("move to {to}"),
         };
+        let inventory = self.inventory_with_missing(facts, app)?;
         let mut target = Target {
             call_id,
-            ..target::target(change, next_number(facts, app), &history, &self.inventory, self.seed)?
+            ..target::target(change, next_number(facts, app), &history, &inventory, self.seed)?
         };
+        let is_tenant = facts.app(app).is_none_or(|app| facts.is_tenant(app.org));
+        edits::record(&mut target, &history, &inventory, &self.listed, is_tenant);
+        if !target.edits.is_empty() && encode(&target).len() > MAX_RELEASE_BYTES {
+            target.edits.clear();
+            target.notes.push("warning: the changes that were made by hand are too large to be recorded, so they end with this release even if it fails".to_owned());
+        }
         if let Some(command) = &target.options.release_command
             && facts.level() >= PLACEMENT_LEVEL
         {
@@ -104,7 +127,7 @@ impl AppReport {
         app: AppId,
         driver: NodeNumber,
     ) -> Result<Option<Command>, TargetError> {
-        let target = target::adopt(&self.listed, &self.inventory);
+        let target = target::adopt(&self.listed, &self.inventory_with_missing(facts, app)?);
         if target.groups.is_empty() || self.inventory.members().any(|seen| seen.actual.version > 0) {
             return Ok(None);
         }
@@ -124,6 +147,14 @@ impl AppReport {
         Ok(Some(Command::BeginRelease { release: self.release(facts, app, driver, target)? }))
     }
 
+    fn inventory_with_missing(&self, facts: &Facts, app: AppId) -> Result<Inventory, TargetError> {
+        // The Machines of a node that was removed in between would be neither listed nor missing.
+        if facts.nodes().any(|node| self.inventory.node(&node.name).is_none()) {
+            return Err(TargetError::NodesChanged);
+        }
+        Ok(Inventory { missing: missing(facts, app)?, ..self.inventory.clone() })
+    }
+
     fn release(
         &self,
         facts: &Facts,
@@ -135,8 +166,7 @@ impl AppReport {
         if facts.level() < ROLLOUTS_LEVEL {
             target.machines = None;
         }
-        let bytes =
-            serde_json::to_vec(&target).expect("invariant: the maps of a target have strings as keys");
+        let bytes = encode(&target);
         if bytes.len() > MAX_RELEASE_BYTES {
             return Err(TargetError::TooLarge(MAX_RELEASE_BYTES >> 20));
         }
@@ -144,6 +174,10 @@ impl AppReport {
         let latest = facts.latest_release(app);
         let is_behind =
             |id| latest.and_then(|latest| latest.machines.get(&id)).is_some_and(|machine| machine.is_behind);
+        let mut machines = members(facts, &self.listed, is_behind);
+        machines.extend(
+            target.missing.iter().filter_map(|old| Some((old.id, latest?.machines.get(&old.id)?.clone()))),
+        );
         Ok(Release {
             app,
             number: next_number(facts, app),
@@ -156,11 +190,15 @@ impl AppReport {
             description: "existing Machines".to_owned(),
             target: bytes,
             images: digests.collect::<BTreeSet<_>>().into_iter().collect(),
-            machines: members(facts, &self.listed, is_behind),
+            machines,
             log: Vec::new(),
             error: None,
         })
     }
+}
+
+fn encode(target: &Target) -> Vec<u8> {
+    serde_json::to_vec(target).expect("invariant: the maps of a target have strings as keys")
 }
 
 pub fn next_number(facts: &Facts, app: AppId) -> u32 {

@@ -1,6 +1,7 @@
 //! Releases: what an app should run, and how its Machines get there.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
@@ -117,7 +118,7 @@ pub enum Change {
     Rollback {
         to: Option<u32>,
         strategy: Option<Strategy>,
-        /// Whether other volumes may replace those that are gone.
+        /// Whether other volumes may replace those that are gone, and the app may lose all Machines, or a volume its Machine.
         #[serde(default)]
         may_replace_volumes: bool,
     },
@@ -126,6 +127,9 @@ pub enum Change {
         counts: BTreeMap<ProcessGroup, u32>,
         regions: Vec<String>,
         max_per_region: Option<u32>,
+        /// Whether other volumes may replace those that were lost with a node.
+        #[serde(default)]
+        may_replace_volumes: bool,
     },
     /// The fields of `guest` that are set, for one group or for all.
     Size {
@@ -144,6 +148,16 @@ pub enum Change {
     Attach {
         volumes: Vec<VolumeId>,
         group: Option<ProcessGroup>,
+    },
+    /// Gives a deployed Machine these free volumes, in place of those with the same names.
+    Exchange {
+        machine: MachineId,
+        volumes: Vec<VolumeId>,
+    },
+    /// Creates the missing Machines that need no volume, and replaces such Machines on a node that is `leaving`. Only
+    /// for the operator.
+    Replace {
+        leaving: Option<NodeName>,
     },
     /// Moves the volumes of one Machine of a drained node, or else those without a Machine. Only for the operator.
     Move {
@@ -164,6 +178,9 @@ pub struct Deployment {
     pub scope: Scope,
     #[serde(default)]
     pub may_detach_volumes: bool,
+    /// Whether other volumes may replace those that were lost with a node.
+    #[serde(default)]
+    pub may_replace_volumes: bool,
 }
 
 /// The Machines that a deploy reaches. An empty list sets no limit.
@@ -214,6 +231,11 @@ pub struct Assignment {
 }
 
 impl Assignment {
+    /// Whether this has another volume than `other` under one of their names.
+    pub fn exchanges_volume_of(&self, other: &Self) -> bool {
+        self.volumes.iter().any(|(name, own)| other.volumes.get(name).is_some_and(|id| id != own))
+    }
+
     pub fn has_volume(&self, volume: &VolumeId) -> bool {
         self.volumes.values().any(|own| own == volume)
     }
@@ -272,6 +294,51 @@ pub struct CommandMachine {
     pub node: NodeName,
 }
 
+/// The configuration of a deployed Machine that differs from that of its release.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Edit {
+    /// It holds for as long as the Machine has this version.
+    pub version: u32,
+    pub config: MachineConfig,
+    /// Whether nobody but the operator can have made the change.
+    pub by_operator: bool,
+}
+
+/// What an app should have, and has lost with removed nodes.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct MissingJson {
+    pub machines: Vec<Assignment>,
+    pub volumes: Vec<LostVolumeJson>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LostVolumeJson {
+    pub id: VolumeId,
+    pub name: String,
+    /// Absent if the node was removed below format level 5.
+    pub node: Option<NodeName>,
+    pub region: Option<String>,
+    /// Whether the backups keep its last copy, if they have one.
+    pub is_kept: bool,
+}
+
+impl fmt::Display for LostVolumeJson {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { id, name, node, .. } = self;
+        write!(
+            f,
+            "volume {id} ({name}) was lost with {}",
+            node.as_ref().map_or("its node", NodeName::as_str)
+        )?;
+        if self.is_kept {
+            write!(f, "; `skein backup restore --volume {id} --key FILE` brings it back")
+        } else {
+            write!(f, ", and no backup is kept for it; `skein volumes attach` puts another in its place")
+        }
+    }
+}
+
 /// What a release wants.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -301,6 +368,24 @@ pub struct Target {
     /// Where the release command runs, so that another driver can follow it. `None` below format level 5.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub command: Option<CommandMachine>,
+    /// The Machines of removed nodes that were missing before the release.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub missing: Vec<Assignment>,
+    /// Those of them that it replaces or gives up.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub settled: BTreeSet<MachineId>,
+    /// The new Machines of [`Change::Replace`], by the ids of the old ones.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub successors: BTreeMap<MachineId, MachineId>,
+    /// The volumes that their Machines had exchanged for others before the release.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub replaced_volumes: BTreeSet<VolumeId>,
+    /// The Machines that were changed by hand before the release, and their successors.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub edits: BTreeMap<MachineId, Edit>,
+    /// The Machines that did not run before it, and their successors.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub stopped: BTreeSet<MachineId>,
 }
 
 impl Target {
@@ -314,7 +399,8 @@ impl Target {
 
     /// Whether the release creates this Machine, or gives it another configuration.
     pub fn changes(&self, wanted: &Assignment) -> bool {
-        find(self.before(), wanted.id).is_none_or(|before| before.version != wanted.version)
+        find(self.before(), wanted.id)
+            .is_none_or(|before| before.version != wanted.version || wanted.exchanges_volume_of(before))
     }
 
     /// Whether some Machines keep another version.

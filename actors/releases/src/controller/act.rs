@@ -9,7 +9,7 @@ use skein_model::facts::Command;
 use super::action::{Action, Repair};
 use crate::error::RolloutError;
 use crate::fleet::{FleetError, Host, LocalTask, Order};
-use crate::history::History;
+use crate::history::{Entry, History};
 use crate::record::AppReport;
 use crate::run::Run;
 
@@ -43,6 +43,7 @@ pub(super) async fn act(host: impl Host, action: Action) -> Result<(), RolloutEr
         Action::Report { app, number, machines } => {
             Some(Command::ReportMachines { app, number, node: host.number(), machines })
         }
+        Action::ReportMounts { app, number, mounts } => Some(Command::ReportMounts { app, number, mounts }),
         Action::Adopt(app) => {
             AppReport::of(&host.fleet(app, 0)).await?.adopt(&host.current_facts(), app, host.number())?
         }
@@ -70,7 +71,7 @@ async fn repair(
     let run = Run::new(
         host.fleet(app, number),
         Target::default(),
-        History::of(&facts, app)?.sources(release.by_operator),
+        History::of(&facts, app)?.sources(release.by_operator).with_edits(&Entry::of(release)?.target),
         report,
     );
     repairs.sort_by_key(|repair| matches!(repair, Repair::Remove(..)));

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use skein_api_types::releases::Assignment;
-use skein_model::facts::{DueRestart, ReleasedMachine};
+use skein_model::facts::{DueRestart, Mounts, ReleasedMachine};
 use skein_model::{AppId, MachineId, VolumeId};
 
 use crate::fleet::LocalTask;
@@ -36,6 +36,12 @@ pub(crate) enum Action {
         number: u32,
         machines: BTreeMap<MachineId, ReleasedMachine>,
     },
+    /// Tells it which volumes they have.
+    ReportMounts {
+        app: AppId,
+        number: u32,
+        mounts: Mounts,
+    },
     /// Gives the app its first release. If several nodes try that, the cluster store takes one.
     Adopt(AppId),
     Complain(UnreadableRelease),
@@ -66,6 +72,7 @@ impl fmt::Display for Action {
             Self::Restart(..) => write!(f, "give Machines their secrets"),
             Self::Repair { number, .. } => write!(f, "reconcile Machines with release v{number}"),
             Self::Report { number, .. } => write!(f, "report the Machines of release v{number}"),
+            Self::ReportMounts { number, .. } => write!(f, "report the volumes of release v{number}"),
             Self::Adopt(_) => write!(f, "record the first release"),
             Self::Complain(_) => write!(f, "read the releases"),
         }

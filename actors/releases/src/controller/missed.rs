@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use skein_api_types::releases::{Assignment, Condition, find};
-use skein_model::facts::{DueRestart, Facts, ReleaseStatus};
+use skein_model::facts::{DueRestart, Facts, Mounts, PLACEMENT_LEVEL, ReleaseStatus};
 use skein_model::machine::MachineJson;
 use skein_model::{AppId, NodeNumber};
 
@@ -49,6 +49,23 @@ impl OwnMachines<'_> {
         Ok(Action::Restart(due, self.seen().into_iter().filter_map(local_task).collect()))
     }
 
+    fn report_mounts(&self, number: u32) -> Option<Action> {
+        let reported = self.facts.mounts(self.app, number);
+        let has_mounts =
+            reported.is_some() || self.machines.iter().any(|machine| !machine.config.mounts.is_empty());
+        if !has_mounts || self.facts.level() < PLACEMENT_LEVEL {
+            return None;
+        }
+        let mut mounts = Mounts::new();
+        for ObservedMachine { actual, role, .. } in self.seen() {
+            let known = reported.and_then(|reported| reported.get(&actual.id));
+            if role == Role::Member && *known.unwrap_or(&BTreeMap::new()) != actual.volumes {
+                mounts.insert(actual.id, actual.volumes);
+            }
+        }
+        (!mounts.is_empty()).then_some(Action::ReportMounts { app: self.app, number, mounts })
+    }
+
     pub(super) fn follow_release(&self) -> Result<Option<Action>, UnreadableRelease> {
         let Self { facts, app, .. } = *self;
         let deployed = self.machines.iter().filter(|machine| is_deployed(machine)).count();
@@ -60,7 +77,7 @@ impl OwnMachines<'_> {
             latest.machines.iter().filter(|(_, machine)| machine.node == self.node).collect();
         let is_reported = remembered.into_iter().eq(&machines);
         if is_reported && deployed == machines.len() {
-            return Ok(None);
+            return Ok(self.report_mounts(latest.number));
         }
         let history = History::of(facts, app)?;
         let records =
@@ -68,7 +85,11 @@ impl OwnMachines<'_> {
         let repairs: Vec<_> = self.seen().iter().filter_map(|seen| records.repair(seen)).collect();
         let number = latest.number;
         if repairs.is_empty() {
-            return Ok((!is_reported).then_some(Action::Report { app, number, machines }));
+            return Ok(self.report_mounts(number).or((!is_reported).then_some(Action::Report {
+                app,
+                number,
+                machines,
+            })));
         }
         Ok(Some(Action::Repair { app, number, repairs }))
     }

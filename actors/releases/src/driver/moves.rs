@@ -3,7 +3,7 @@
 
 use skein_api_types::releases::{Move, MovedMachine};
 use skein_model::VolumeId;
-use skein_model::facts::{Command, Volume};
+use skein_model::facts::{Command, PLACEMENT_LEVEL, Volume};
 use skein_model::machine::{DIRECTORY_KEY, MachineJson, MachineState};
 
 use crate::error::RolloutError;
@@ -83,6 +83,9 @@ impl<H: Host> VolumeMover<'_, H> {
             run.note(format!("Machine {} is now {} on {to}", machine.id, machine.successor));
         }
         for (original, copy) in copies {
+            if self.host.current_facts().level() >= PLACEMENT_LEVEL {
+                self.host.propose(Command::RecordMove { from: original.clone(), to: copy.clone() }).await?;
+            }
             self.destroy_volume(original).await?;
             run.note(format!("volume {original} is now {copy} on {to}"));
         }

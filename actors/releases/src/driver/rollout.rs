@@ -5,15 +5,14 @@ use std::sync::Arc;
 
 use skein_api_types::releases::{Assignment, Condition, Strategy, Target, find};
 use skein_events::{Event, EventKind, SpanRef};
-use skein_model::facts::{
-    Command, DueRestart, Facts, Release, ReleaseProgress, ReleaseStatus, ReleasedMachine, RolloutPhase,
-};
+use skein_model::facts::{Command, DueRestart, Facts, Release, ReleaseProgress, ReleaseStatus, RolloutPhase};
 use skein_model::machine::DIRECTORY_KEY;
-use skein_model::{MachineId, NodeName, VersionId};
+use skein_model::{MachineId, NodeName};
 use ulid::Ulid;
 
 use super::journal::{Journal, insist};
 use super::moves::VolumeMover;
+use super::unlisted::add_unlisted;
 use crate::error::RolloutError;
 use crate::fleet::{Fleet as _, Host};
 use crate::history::{Entry, History};
@@ -34,7 +33,9 @@ pub(super) async fn carry_out<H: Host>(host: &H, release: &Arc<Release>) -> Resu
     // After a restart, this node may have forgotten its last steps.
     host.catch_up().await?;
     let history = History::of(&host.current_facts(), release.app)?;
-    let Some(Entry { release, mut target }) = history.entry(release.number).cloned() else { return Ok(()) };
+    let Some(Entry { release, mut target, .. }) = history.entry(release.number).cloned() else {
+        return Ok(());
+    };
     if release.status.has_ended() || release.driver != host.number() {
         return Ok(());
     }
@@ -43,7 +44,7 @@ pub(super) async fn carry_out<H: Host>(host: &H, release: &Arc<Release>) -> Resu
         recall_machines(&mut target, &release, &history, &AppReport::of(&fleet).await?);
     }
     let (journal, writing) = Journal::new(host, &release);
-    let sources = history.sources(release.by_operator).with(&target, release.by_operator);
+    let sources = history.sources(release.by_operator).with(&target, release.by_operator).with_edits(&target);
     let run = Run::new(fleet, target, sources, journal.report()).of_release(&release);
     let rollout = Rollout { host, release: &release, history, journal, run };
     tokio::select! {
@@ -235,7 +236,7 @@ impl<H: Host> Rollout<'_, H> {
         let current = self.history.current();
         // The old version has its own deadlines.
         let options = current.map_or(&failed.options, |current| &current.target.options).clone();
-        let sources = self.history.sources(self.release.by_operator);
+        let sources = self.history.sources(self.release.by_operator).with_edits(failed);
         let run = Run::new(
             self.run.fleet.clone(),
             Target { options, ..Target::clone(failed) },
@@ -264,7 +265,7 @@ impl<H: Host> Rollout<'_, H> {
         if failed.options.release_command.is_some() {
             outcome += "\nthe release command is not undone";
         }
-        let is_in_place = |Entry { release, target }: &Entry| {
+        let is_in_place = |Entry { release, target, .. }: &Entry| {
             release.images.is_empty()
                 && target.groups.values().any(|group| group.config.metadata.contains_key(DIRECTORY_KEY))
         };
@@ -302,18 +303,10 @@ impl<H: Host> Rollout<'_, H> {
                 || (may_differ && (was_behind || is_touched))
         };
         let mut machines = members(&facts, &listed, is_behind);
-        // A node may have died before gossip told of its new Machine.
-        for machine in outcome.iter().filter(|machine| find(target.before(), machine.id).is_none()) {
-            let Some(node) = facts.node_named(&machine.node) else { continue };
-            machines.entry(machine.id).or_insert_with(|| ReleasedMachine {
-                node: node.number,
-                group: machine.group.to_string(),
-                name: String::new(),
-                private_ip: String::new(),
-                version: VersionId(Ulid::from_parts(self.release.created_ms, 0)),
-                is_behind: true,
-            });
-        }
+        add_unlisted(&mut machines, &facts, self.release, target, status);
+        machines.retain(|id, machine| {
+            facts.removed_node(machine.node).is_none() || !self.history.has_dropped(*id)
+        });
         // A restart makes a version that has failed the current one only if it works now.
         let is_unproven = !target.has_new_version
             && self.history.current().is_none_or(|current| current.target.version != target.version);

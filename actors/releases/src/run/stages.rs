@@ -43,6 +43,9 @@ impl<F: Fleet> Run<F> {
             let pass = self.plan(Direction::Forward).await?;
             let node = match self.perform(&pass).await.and_then(|()| self.check_tried(&pass)) {
                 Ok(()) => return self.check_for_crashes().await,
+                Err(RolloutError::NodeAway(node)) if pass.inventory.node(&node).is_none() => {
+                    return Err(RolloutError::NodeRemoved(node));
+                }
                 Err(RolloutError::NodeAway(node)) if !self.is_unrecorded => node,
                 Err(error) => return Err(error),
             };
@@ -187,8 +190,12 @@ impl<F: Fleet> Run<F> {
             Step::Update { id, .. } => {
                 let wanted = wanted(id)?;
                 let updating = async {
-                    self.update(wanted.clone(), true, drain).await?;
-                    self.verify(id, &wanted.node).await
+                    let starts = *direction == Direction::Forward || !target.stopped.contains(&id);
+                    self.update(wanted.clone(), starts, drain).await?;
+                    if starts {
+                        self.verify(id, &wanted.node).await?;
+                    }
+                    Ok(())
                 };
                 self.unless_skipped(seen(id)?, Box::pin(updating)).await
             }

@@ -35,6 +35,16 @@ impl<F: Fleet> Run<F> {
     /// Makes the configuration of a Machine, and creates the volumes that it lacks.
     async fn launch(&self, wanted: &Assignment, role: Role) -> Result<Launch, RolloutError> {
         let source = self.sources.of(wanted).ok_or(RolloutError::NoConfig(wanted.id))?;
+        if let Some(edit) = self.sources.edit_of(wanted) {
+            let mut config = edit.config.clone();
+            for mount in &mut config.mounts {
+                if let Some(volume) = wanted.volumes.get(&mount.name) {
+                    mount.volume = volume.to_string();
+                }
+            }
+            let by_operator = source.by_operator && edit.by_operator;
+            return Ok(Launch { config, by_operator, starts: true, is_cordoned: false, drain: None });
+        }
         let mut config = self.stamped(&source.group.config, source.version, role);
         for mount in &source.group.mounts {
             let name = mount.source.clone();
@@ -94,8 +104,12 @@ impl<F: Fleet> Run<F> {
         }
         let Assignment { id, group, node, .. } = &wanted;
         self.unless_away(node, async {
-            let launch = Launch { is_cordoned, ..self.launch(&wanted, role).await? };
-            let created = self.fleet.create(*id, node, launch).await;
+            let starts = !self.target.stopped.contains(id);
+            let launch =
+                Launch { is_cordoned: is_cordoned && starts, starts, ..self.launch(&wanted, role).await? };
+            let call = || self.fleet.create(*id, node, launch.clone());
+            // A successor often goes to a node that has just joined, and lacks the cluster store for a moment.
+            let created = if self.target.successors.is_empty() { call().await } else { retry(call).await };
             let machine =
                 created.map_err(RolloutError::of_step(format!("make a {} of group {group}", role.name())))?;
             self.note(format!(
@@ -104,7 +118,10 @@ impl<F: Fleet> Run<F> {
                 machine.id,
                 machine.region
             ));
-            self.verify(machine.id, machine.node.as_ref().unwrap_or(node)).await
+            if starts {
+                self.verify(machine.id, machine.node.as_ref().unwrap_or(node)).await?;
+            }
+            Ok(())
         })
         .await
     }

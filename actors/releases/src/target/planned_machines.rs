@@ -7,6 +7,7 @@ use skein_entropy::Entropy;
 use skein_model::{MachineId, ProcessGroup, Random as _, VolumeId};
 
 use super::counts::Counts;
+use super::volume_uses::VolumeUses;
 use crate::error::TargetError;
 use crate::history::{History, Sources};
 use crate::inventory::{Inventory, KnownVolume};
@@ -33,30 +34,23 @@ pub(crate) struct PlannedMachines<'a> {
     pub(super) nodes: Vec<KnownNode>,
     /// A volume that a release takes from one Machine is not free for another, so that it can return.
     holders: BTreeMap<VolumeId, MachineId>,
-    /// Who had each volume last, with a number that grows with the time since then.
-    last_holders: BTreeMap<&'a VolumeId, (MachineId, usize)>,
+    pub(super) uses: VolumeUses,
 }
 
 impl<'a> PlannedMachines<'a> {
     pub(crate) fn new(
         machines: Vec<Assignment>,
         inventory: &'a Inventory,
-        history: &'a History,
+        history: &History,
         seed: u64,
     ) -> Self {
         let all = machines.iter().chain(inventory.machines.iter().map(|seen| &seen.actual));
         let holders =
             all.flat_map(|machine| machine.volumes.values().map(|id| (id.clone(), machine.id))).collect();
-        let mut last_holders = BTreeMap::new();
-        let recorded =
-            history.0.iter().rev().flat_map(|entry| entry.outcome().iter().chain(entry.target.before()));
-        for (age, machine) in recorded.enumerate() {
-            for volume in machine.volumes.values() {
-                last_holders.entry(volume).or_insert((machine.id, age));
-            }
-        }
+        let mut uses = VolumeUses::of(history, &machines);
+        uses.replaced.retain(|volume| inventory.volume(volume).is_some());
         let nodes = inventory.nodes.clone();
-        Self { machines, inventory, entropy: Entropy::seeded(seed), nodes, holders, last_holders }
+        Self { machines, inventory, entropy: Entropy::seeded(seed), nodes, holders, uses }
     }
 
     pub(super) fn new_id(&mut self) -> MachineId {
@@ -224,13 +218,15 @@ impl<'a> PlannedMachines<'a> {
     ) -> Option<&'a KnownVolume> {
         let free = self.inventory.volumes.iter().filter(|volume| {
             volume.name == name
+                && !self.uses.replaced.contains(&volume.id)
                 && self.holders.get(&volume.id).is_none_or(|holder| *holder == machine)
                 && self.inventory.node(&volume.node).is_some_and(&fits)
         });
         free.min_by_key(|volume| {
-            self.last_holders
+            self.uses
+                .last
                 .get(&volume.id)
-                .map_or((true, usize::MAX), |(last, age)| (*last != machine, *age))
+                .map_or((true, usize::MAX), |last| (last.machine != machine, last.age))
         })
     }
 
@@ -244,7 +240,7 @@ impl<'a> PlannedMachines<'a> {
             let seen = self.inventory.machine(machine.id);
             // If no release has recorded the volumes of an absent node's Machine, only that node knows them.
             let is_unknown = seen.is_some_and(|seen| !seen.is_reachable)
-                && self.last_holders.is_empty()
+                && self.uses.last.is_empty()
                 && machine.volumes.is_empty();
             if let Some(source) = sources.of(machine)
                 && seen.is_none_or(|seen| sources.is_outdated(&seen.actual, machine))

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use skein_api_types::releases::Assignment;
+use skein_api_types::releases::{Assignment, Target};
 
 use super::planned_machines::PlannedMachines;
-use crate::error::TargetError;
+use crate::error::{RollbackLoss, TargetError};
 use crate::history::Sources;
 
 impl PlannedMachines<'_> {
@@ -25,7 +25,10 @@ impl PlannedMachines<'_> {
         for (age, (wanted, heir)) in pairs {
             let Some(source) = sources.of(wanted) else { continue };
             let mut volumes = wanted.volumes.clone();
-            volumes.retain(|_, volume| self.is_free(volume, heir.as_ref().map(|heir| heir.id)));
+            volumes.retain(|_, volume| {
+                !self.uses.replaced.contains(volume)
+                    && self.is_free(volume, heir.as_ref().map(|heir| heir.id))
+            });
             // Another volume of the same name is a copy after a move, or the user's choice.
             volumes.extend(heir.iter().flat_map(|heir| heir.volumes.clone()));
             let gone =
@@ -81,4 +84,16 @@ impl PlannedMachines<'_> {
         pair(&|old, new| is_alike(old, new) && has_lost_a_volume(old));
         heirs
     }
+}
+
+/// What a rollback would take from the app, for which it needs consent.
+pub(super) fn loss(target: &Target) -> Option<RollbackLoss> {
+    if target.wanted().is_empty() {
+        return Some(RollbackLoss::AllMachines);
+    }
+    let mounted = target.before().iter().flat_map(|machine| machine.volumes.values());
+    let unattached =
+        mounted.filter(|volume| target.wanted().iter().all(|machine| !machine.has_volume(volume)));
+    let unattached: Vec<_> = unattached.cloned().collect();
+    (!unattached.is_empty()).then_some(RollbackLoss::Volumes(unattached))
 }

@@ -1,4 +1,5 @@
 use serde_json::{Value, json};
+use skein_api_types::releases::Strategy;
 use skein_model::facts::{
     Command, KEPT_RELEASES, NEWEST_LEVEL, ReleaseStatus, Secret, SecretsChange, Volume,
 };
@@ -33,7 +34,7 @@ fn deploy_takes_a_volume_only_with_consent_and_a_rollback_returns_the_same() {
         app.release(deploy(group, volume, json!({"may_detach_volumes": true}))).unwrap();
         assert!(app.mounts().keys().all(|volume| !before.contains_key(volume)));
 
-        app.release(json!({"kind": "rollback"})).unwrap();
+        app.release(json!({"kind": "rollback", "may_replace_volumes": !volume.is_empty()})).unwrap();
         assert!(app.machines.len() == 3 && app.mounts().keys().eq(before.keys()), "{group} {volume}");
     }
 }

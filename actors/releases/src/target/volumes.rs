@@ -127,6 +127,28 @@ impl PlannedMachines<'_> {
         }
     }
 
+    /// Gives a Machine free volumes of its node, in place of those with the same names.
+    pub(super) fn exchange(&mut self, id: MachineId, volumes: &[VolumeId]) -> Result<(), TargetError> {
+        let index = self
+            .machines
+            .iter()
+            .position(|machine| machine.id == id)
+            .ok_or(TargetError::UnknownMachine(id))?;
+        for new in volumes {
+            let volume = self.inventory.volume(new).filter(|volume| self.is_free(&volume.id, Some(id)));
+            let volume = volume.ok_or_else(|| TargetError::VolumeNotFree(new.clone()))?;
+            let machine = &mut self.machines[index];
+            if volume.node != machine.node {
+                return Err(TargetError::VolumeElsewhere(new.clone(), machine.node.clone()));
+            } else if !self.inventory.machine(id).is_some_and(|seen| seen.is_reachable) {
+                return Err(TargetError::VolumeAway(new.clone(), volume.node.clone()));
+            }
+            let mounted = machine.volumes.get_mut(&volume.name);
+            *mounted.ok_or_else(|| TargetError::NoSuchMount(id, volume.name.clone()))? = new.clone();
+        }
+        Ok(())
+    }
+
     /// Moves the volumes of one Machine on `from`, or else those without a Machine.
     pub(super) fn move_volumes(&mut self, from: NodeName, to: NodeName) -> Result<Move, TargetError> {
         let inventory = self.inventory;

@@ -72,7 +72,11 @@ impl Expected {
             Change::Rollback { to, .. } => self.layout = self.earlier[&to.unwrap_or_default()].clone(),
             Change::Restart { set, .. } => set.values().for_each(|value| self.secret.clone_from(value)),
             // Moves stay in their region here.
-            Change::Attach { .. } | Change::Move { .. } | Change::Size { .. } => {}
+            Change::Attach { .. }
+            | Change::Exchange { .. }
+            | Change::Replace { .. }
+            | Change::Move { .. }
+            | Change::Size { .. } => {}
         }
         let count = self
             .layout

@@ -43,6 +43,7 @@ fn deploy(world: &SharedWorld, code: &str, may_be_partial: bool) -> Change {
         options: Options { strategy, wait_timeout: Some(WAIT_TIMEOUT), ..Options::default() },
         scope: Scope { only_regions, ..Scope::default() },
         may_detach_volumes: true,
+        may_replace_volumes: false,
     }))
 }
 
@@ -76,6 +77,7 @@ pub(super) fn command(world: &SharedWorld, expected: &Expected, turn: usize) -> 
                     counts: [(name(group), count)].into(),
                     regions: vec![region.to_owned()],
                     max_per_region: None,
+                    may_replace_volumes: false,
                 },
             )
         }
