@@ -4,6 +4,7 @@
 mod act;
 mod action;
 mod decide;
+mod holds;
 mod missed;
 
 use std::collections::BTreeMap;
@@ -76,6 +77,7 @@ pub async fn run(host: impl Host) {
                 },
                 machines,
             );
+            decision.lifted.iter().for_each(|machine| host.lift_hold(*machine));
             controller.start(std::mem::take(&mut decision.actions), facts, has_caught_up);
             is_due = decision.has_timers || !controller.work.is_empty() || !local_status.trusts_cluster_store;
         }

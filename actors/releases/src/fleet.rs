@@ -1,5 +1,6 @@
 //! What rollouts and the controller need of a cluster. A node provides it, and so does the simulator.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -104,6 +105,8 @@ pub struct LocalStatus {
     pub trusts_cluster_store: bool,
     /// Whether it has just heard of the cluster store's leader. A node that is cut off takes all others for dead.
     pub is_connected: bool,
+    /// The stored Machines that get no process until the controller has compared them with the cluster store.
+    pub held: BTreeSet<MachineId>,
 }
 
 /// Work on a node's own Machines and files that belongs to no release.
@@ -148,6 +151,7 @@ pub trait Host: Clone + Send + Sync + 'static {
     ) -> impl Reply<()>;
     /// Sends most of the files for [`Self::copy_volume`] while they are still in use.
     fn send_ahead(&self, from: &VolumeId, to: &VolumeId, node: &NodeName) -> impl Reply<()>;
+    fn lift_hold(&self, machine: MachineId);
     fn perform(&self, local_task: LocalTask) -> impl Reply<()>;
 
     fn current_facts(&self) -> Arc<Facts> {

@@ -52,6 +52,7 @@ impl Host for NodeHost {
             cluster_view: self.state.node().reader.load(),
             is_leader: cluster_store.status().leader == Some(self.number()),
             trusts_cluster_store: cluster_store.outdated().is_none(),
+            held: self.state.node().machines.held(),
             is_connected: cluster_store.current_ago().is_some_and(|ago| ago < CONNECTED_WITHIN),
         }
     }
@@ -101,6 +102,10 @@ impl Host for NodeHost {
     async fn send_ahead(&self, from: &VolumeId, to: &VolumeId, node: &NodeName) -> Result<(), FleetError> {
         let node = self.state.facts().node_named(node).ok_or_else(|| ApiError::not_found("node"))?.number;
         Ok(self.state.node().backups.send_ahead(from, to, node).await.map_err(ApiError::from)?)
+    }
+
+    fn lift_hold(&self, machine: MachineId) {
+        self.state.node().machines.lift_hold(machine);
     }
 
     async fn perform(&self, local_task: LocalTask) -> Result<(), FleetError> {

@@ -185,6 +185,7 @@ impl Services {
                     skein_cluster::disk::blocking(|| api_sockets.open(machine, app))
                 }))),
                 adopt_grace: config.adopt_grace(),
+                holds_stored: true,
                 proxy: Some(ProxyUrls(Arc::new(move |machine| proxy_secrets.url(machine, socks_port)))),
                 telemetry: Some(telemetry.for_machines(config.testbed.is_some())?),
                 ..MachinesConfig::new(number, name.clone(), *region, data_dir.clone(), store.clone())

@@ -10,6 +10,7 @@ use skein_model::machine::{MachineJson, MachineState};
 use skein_model::{AppId, MachineId, NodeNumber};
 
 use super::action::{Action, Subject};
+use super::holds::{self, Hold};
 use super::missed::OwnMachines;
 use crate::fleet::{LocalStatus, LocalTask};
 use crate::health::run_of;
@@ -37,6 +38,8 @@ pub(crate) struct Decision {
     pub(crate) actions: BTreeMap<Subject, Action>,
     /// A standby starts once for each failure, so that a user can stop it.
     pub(crate) stepped_in: BTreeSet<MachineId>,
+    /// The held Machines that may run now.
+    pub(crate) lifted: Vec<MachineId>,
     /// Whether time or gossip alone can lead to another decision.
     pub(crate) has_timers: bool,
 }
@@ -58,6 +61,9 @@ pub(crate) fn decide(situation: &ControllerInput<'_>, machines: Vec<(AppId, Mach
             apps.entry(app).or_default().push(machine);
         }
     }
+    for (app, machines) in &apps {
+        decision.add_holds(situation, *app, machines);
+    }
     for volume in facts.all_volumes().filter(|volume| volume.node == node && volume.is_destroyed) {
         decision.actions.insert(
             Subject::Volume(volume.id.clone()),
@@ -77,6 +83,23 @@ pub(crate) fn decide(situation: &ControllerInput<'_>, machines: Vec<(AppId, Mach
 }
 
 impl Decision {
+    fn add_holds(&mut self, situation: &ControllerInput<'_>, app: AppId, machines: &[MachineJson]) {
+        let ControllerInput { node, facts, local_status, uptime, has_caught_up, .. } = *situation;
+        let own = OwnMachines { facts, node, app, machines, now_ms: local_status.now_ms };
+        for (machine, hold) in holds::judge(&own, local_status, uptime, has_caught_up) {
+            self.has_timers = true;
+            match hold {
+                Hold::Keep => {}
+                Hold::Lift => self.lifted.push(machine.id),
+                Hold::Stop => {
+                    _ = self
+                        .actions
+                        .insert(Subject::Machine(machine.id), Action::LocalTask(LocalTask::Stop(machine.id)))
+                }
+            }
+        }
+    }
+
     fn add_missed(&mut self, situation: &ControllerInput<'_>, mut apps: BTreeMap<AppId, Vec<MachineJson>>) {
         let ControllerInput { node, facts, local_status, .. } = *situation;
         let due: BTreeMap<_, _> =

@@ -1,11 +1,11 @@
 //! What a node has to do because a release, or a change of secrets, has not reached its Machines.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use skein_api_types::releases::{Assignment, Condition, find};
 use skein_model::facts::{DueRestart, Facts, Mounts, PLACEMENT_LEVEL, ReleaseStatus};
 use skein_model::machine::MachineJson;
-use skein_model::{AppId, NodeNumber};
+use skein_model::{AppId, MachineId, NodeNumber};
 
 use super::action::{Action, Repair};
 use crate::fleet::LocalTask;
@@ -47,6 +47,30 @@ impl OwnMachines<'_> {
             }
         };
         Ok(Action::Restart(due, self.seen().into_iter().filter_map(local_task).collect()))
+    }
+
+    /// The Machines that are about to be updated or destroyed for good.
+    pub(super) fn replaced(&self) -> Result<BTreeSet<MachineId>, UnreadableRelease> {
+        let mut replaced: BTreeSet<_> =
+            self.facts.deferred_for(self.node).map(|deferred| deferred.machine).collect();
+        let history = History::of(self.facts, self.app)?;
+        let Some(latest) = history.0.last() else { return Ok(replaced) };
+        let records = Records { latest, sources: history.sources(false), history: &history };
+        let sources = records.sources.clone().with(&latest.target, false);
+        let is_replaced = |seen: &&ObservedMachine| {
+            if latest.release.status.has_ended() {
+                return matches!(records.repair(seen), Some(Repair::Update { .. } | Repair::Remove(..)));
+            }
+            // A release that is under way may still be undone, so both of its versions may run.
+            let Assignment { id, .. } = seen.actual;
+            let is_outdated =
+                |machines| find(machines, id).map(|wanted| sources.is_outdated(&seen.actual, wanted));
+            history.has_dropped(id)
+                || (is_outdated(latest.target.before()) == Some(true)
+                    && is_outdated(latest.target.wanted()) != Some(false))
+        };
+        replaced.extend(self.seen().iter().filter(is_replaced).map(|seen| seen.actual.id));
+        Ok(replaced)
     }
 
     fn report_mounts(&self, number: u32) -> Option<Action> {

@@ -302,6 +302,12 @@ impl Host for SimHost {
             now_ms: world.now_ms(),
             is_leader,
             trusts_cluster_store: true,
+            held: world.nodes[self.index]
+                .machines
+                .values()
+                .filter(|machine| machine.is_held)
+                .map(|machine| machine.json.id)
+                .collect(),
             ..LocalStatus::default()
         }
     }
@@ -371,6 +377,17 @@ impl Host for SimHost {
             world.apply(command).map_err(|refusal| FleetError::Refused(refusal.to_string()))
         };
         fleet.call(node, copy).await
+    }
+
+    fn lift_hold(&self, id: MachineId) {
+        let mut world = self.world.get();
+        let now_ms = world.now_ms();
+        if let Some(machine) = world.nodes[self.index].machines.get_mut(&id) {
+            machine.is_held = false;
+            if machine.runs() {
+                machine.due_ms = now_ms;
+            }
+        }
     }
 
     async fn perform(&self, local_task: LocalTask) -> Result<(), FleetError> {

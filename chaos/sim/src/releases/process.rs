@@ -16,12 +16,14 @@ pub(super) struct Machine {
     pub(super) secret: String,
     /// When it leaves its present state.
     pub(super) due_ms: u64,
+    /// Whether it gets no process yet, because its node has booted.
+    pub(super) is_held: bool,
     crashes: u32,
 }
 
 impl Machine {
     pub(super) fn new(json: MachineJson) -> Self {
-        Self { json, secret: String::new(), due_ms: u64::MAX, crashes: 0 }
+        Self { json, secret: String::new(), due_ms: u64::MAX, is_held: false, crashes: 0 }
     }
 
     pub(super) fn code(&self) -> &str {
@@ -62,6 +64,10 @@ impl Machine {
     /// `secret` is the one that its node knows.
     pub(super) fn advance(&mut self, secret: &str, now_ms: u64) {
         while self.due_ms <= now_ms {
+            if self.is_held && self.runs() {
+                self.due_ms = u64::MAX;
+                return;
+            }
             let mut exit = None;
             self.json.state = if matches!(self.json.state, MachineState::Restarting | MachineState::Updating)
             {

@@ -146,12 +146,13 @@ impl World {
                 .all(|node| self.nodes[*node].away_ms.is_none_or(|ms| self.now_ms() - ms < DETECTION_MS))
     }
 
-    /// Its processes start again, with the secret that the node has stored.
+    /// Its processes start again once its controller allows that.
     pub(super) fn boot(&mut self, node: usize) {
         let now_ms = self.now_ms();
         for machine in self.nodes[node].machines.values_mut().filter(|machine| machine.runs()) {
             machine.json.state = MachineState::Restarting;
             machine.due_ms = now_ms;
+            machine.is_held = true;
         }
     }
 

@@ -96,3 +96,46 @@ fn schedule_goes_on_after_a_clock_that_was_ahead() {
     app.machines[0].events[0].timestamp = 30 * 24 * 3_600_000;
     assert_eq!(actions(&app, true), [Action::LocalTask(LocalTask::Start(id))]);
 }
+
+fn after_boot(app: &App, seconds: u64, has_caught_up: bool) -> Decision {
+    let local_status = &LocalStatus {
+        held: app.machines.iter().map(|machine| machine.id).collect(),
+        ..LocalStatus::default()
+    };
+    let situation = ControllerInput {
+        node: IAD,
+        facts: &app.facts,
+        local_status,
+        uptime: Duration::from_secs(seconds),
+        has_caught_up,
+        stepped_in: &BTreeSet::new(),
+    };
+    decide(&situation, app.machines.iter().map(|machine| (APP, machine.clone())).collect())
+}
+
+#[test]
+fn booted_node_runs_only_current_machines_unless_it_stays_alone() {
+    let mut app = deployed(App::new());
+    assert_eq!(after_boot(&app, 1, false).lifted, []);
+    assert_eq!(after_boot(&app, 5, false).lifted.len(), 2);
+
+    let scope = json!({"scope": {"only_machines": [app.machines[0].id]}});
+    app.begin(deploy("app", "", scope), SecretsChange::default()).unwrap();
+    assert_eq!(after_boot(&app, 1, true).lifted.len(), 2, "the release may be undone");
+    app.advance(ReleaseStatus::Complete, true);
+    assert_eq!(after_boot(&app, 60, true).lifted, [app.machines[1].id]);
+    app.begin(json!({"kind": "restart"}), SecretsChange::default()).unwrap();
+    assert_eq!(after_boot(&app, 60, true).lifted, [app.machines[1].id]);
+}
+
+#[test]
+fn release_command_does_not_run_again_after_a_boot() {
+    let mut app = App::new();
+    let id = MachineId::from_bits(9);
+    let config = crate::machine::stamped(&Default::default(), 1, crate::Role::Command);
+    app.machines
+        .push(MachineJson { state: MachineState::Starting, ..skein_testing::machine(id, "iad", config) });
+    let decision = after_boot(&app, 60, false);
+    assert_eq!(decision.lifted, []);
+    assert_eq!(decision.actions[&Subject::Machine(id)], Action::LocalTask(LocalTask::Stop(id)));
+}
