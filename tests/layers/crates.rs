@@ -45,6 +45,7 @@ const LAYERS: &[&[&str]] = &[
     &["skein-chaos", "skein-images", "skein-telemetry"],
     &["skein-certs", "skein-dns", "skein-edge", "skein-machine", "skein-wireguard"],
     &["skein-backups"],
+    &["skein-control"],
     &["skein-node"],
     &["skein-api-server"],
     &["skein", "skein-bench", "skein-bench-core", "skein-sim"],

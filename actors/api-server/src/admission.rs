@@ -20,7 +20,7 @@ use skein_storage::cluster_store::{Outdated, ReplicationProblem};
 use tokio::time::{Instant, sleep};
 
 use super::ApiState;
-use super::auth::{Caller, has_token};
+use super::auth::{self, Caller, has_token};
 use super::error::ApiError;
 
 /// How long a call waits for a node that has just started to compare its cluster store with the others.
@@ -107,8 +107,8 @@ async fn authenticate(state: &ApiState, call: Call, headers: &HeaderMap) -> Resu
     loop {
         // The doubt is read first: facts that are read later are at least as new.
         let stale_reason = StaleReason::of(state);
-        let caller = Caller::authenticate(state, headers)
-            .or_else(|refusal| Caller::from_local_token(state, headers, call.from_peer).ok_or(refusal));
+        let caller = auth::authenticate(state, headers)
+            .or_else(|refusal| auth::from_local_token(state, headers, call.from_peer).ok_or(refusal));
         // An unknown token may only be too new for this node.
         match stale_reason.filter(|stale_reason| {
             !caller.as_ref().is_ok_and(|caller| call.is_admitted_despite(stale_reason, caller))
@@ -254,7 +254,7 @@ impl Rule {
             return Err(ApiError::forbidden("this token may only read; use one made without --read-only"));
         }
         match self.access {
-            Access::Operator | Access::Loopback => caller.require_operator(),
+            Access::Operator | Access::Loopback => Ok(caller.require_operator()?),
             Access::Everyone | Access::Token | Access::Machine => Ok(()),
         }
     }

@@ -6,11 +6,14 @@ use axum::response::{IntoResponse, Response};
 use skein_api_types::ErrorJson;
 use skein_api_types::address_check::AddressMismatch;
 use skein_backups::BackupError;
+use skein_control::{ControlError, LeaseError};
 use skein_images::ImageError;
 use skein_machine::MachineError;
 use skein_machine::validate::InvalidConfig;
 use skein_model::facts::Refusal;
 use skein_model::wire::TerminalRefusal;
+use skein_releases::TargetError;
+use skein_releases::placement::PlacementError;
 use skein_storage::cluster_store::ProposeError;
 
 /// The error response of a failed call.
@@ -21,7 +24,7 @@ pub(crate) struct ApiError {
     /// The message for users: what happened and what to do next.
     pub(crate) message: String,
     /// A code for programs, for errors that have one in the Machines API.
-    pub(crate) code: Option<&'static str>,
+    pub(crate) code: Option<String>,
 }
 
 impl ApiError {
@@ -31,7 +34,7 @@ impl ApiError {
 
     /// Adds a code for programs.
     pub(crate) fn with_code(self, code: &'static str) -> Self {
-        Self { code: Some(code), ..self }
+        Self { code: Some(code.to_owned()), ..self }
     }
 
     /// 400: the request is malformed.
@@ -82,6 +85,49 @@ impl ApiError {
     /// 500: an internal error of Skein.
     pub(crate) fn internal(message: impl Into<String>) -> Self {
         Self::new(StatusCode::INTERNAL_SERVER_ERROR, message)
+    }
+}
+
+impl From<ControlError> for ApiError {
+    fn from(error: ControlError) -> Self {
+        let text = error.to_string();
+        match error {
+            ControlError::Request(_) => Self::bad_request(text),
+            ControlError::Access(_) => Self::forbidden(text),
+            ControlError::NotFound(_)
+            | ControlError::UnknownNode { .. }
+            | ControlError::Lease(LeaseError::None) => Self::new(StatusCode::NOT_FOUND, text),
+            ControlError::NameTaken(..)
+            | ControlError::MoveUndone
+            | ControlError::ReleaseCommitted(_)
+            | ControlError::NotEvacuated { .. }
+            | ControlError::Lease(LeaseError::Held(_))
+            | ControlError::Target(TargetError::NodesChanged) => Self::conflict(text),
+            ControlError::Placement(error) | ControlError::Target(TargetError::Placement(error)) => {
+                let is_full = matches!(error, PlacementError::Full(_));
+                let refusal = if is_full { Self::unavailable(text) } else { Self::unprocessable(text) };
+                refusal.with_code("insufficient_capacity")
+            }
+            ControlError::Interrupted(_)
+            | ControlError::Encoding(_)
+            | ControlError::Target(TargetError::Unreadable(_)) => Self::internal(text),
+            ControlError::Volume(_)
+            | ControlError::ImageGone(_)
+            | ControlError::Addresses(_)
+            | ControlError::Target(_) => Self::unprocessable(text),
+            ControlError::Unsupported(feature) => Self::not_supported(feature),
+            ControlError::Silence(_) | ControlError::Survey(_) => Self::unavailable(text),
+            ControlError::Remote { status, message, code } => Self {
+                status: StatusCode::from_u16(status).unwrap_or(StatusCode::BAD_GATEWAY),
+                message,
+                code,
+            },
+            ControlError::Config(error) => error.into(),
+            ControlError::Machine(error) => error.into(),
+            ControlError::Image(error) => error.into(),
+            ControlError::Backup(error) => error.into(),
+            ControlError::Store(error) => error.into(),
+        }
     }
 }
 
@@ -198,7 +244,7 @@ impl From<TerminalRefusal> for ApiError {
 
 impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
-        let body = ErrorJson { error: self.message, code: self.code.map(str::to_owned) };
+        let body = ErrorJson { error: self.message, code: self.code };
         let mut response = super::body::json(self.status, &body);
         if self.status == StatusCode::SERVICE_UNAVAILABLE {
             response.headers_mut().insert(header::RETRY_AFTER, HeaderValue::from_static("1"));

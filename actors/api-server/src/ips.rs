@@ -191,7 +191,7 @@ async fn allocate(
             return Ok(ok(&flycast_json(&facts, &address)));
         }
     };
-    check_app_ports(&state, app, configs(&state, app.id).iter().map(|config| &**config))?;
+    state.control().check_app_ports(app, configs(&state, app.id).iter().map(|config| &**config))?;
     let ports = ports_of(&state, app.id)?;
     if kind == AddressKind::SharedV4 {
         check_ports_for_shared_address(configs(&state, app.id).iter().map(|config| &**config))?;
@@ -272,25 +272,6 @@ fn note(facts: &Facts, app: &App, allocation: &Allocation) -> Option<String> {
     } else {
         return None;
     })
-}
-
-/// Refuses configurations with a port that this node does not open for the app.
-pub(super) fn check_app_ports<'a>(
-    state: &ApiState,
-    app: &App,
-    configs: impl IntoIterator<Item = &'a MachineConfig>,
-) -> Result<(), ApiError> {
-    let Some(allowed) = &state.node().app_ports else { return Ok(()) };
-    let is_tenant = state.facts().is_tenant(app.org);
-    match configs.into_iter().find_map(|config| allowed.first_refused(config, is_tenant)) {
-        None => Ok(()),
-        Some(port) => Err(ApiError::forbidden(format!(
-            "app {} can't have the public port {port} on node {}; choose another port, or ask the operator to list it \
-             in `app_ports` of node.toml",
-            app.name,
-            state.node().name
-        ))),
-    }
 }
 
 /// The known configurations of an app's Machines.

@@ -1,8 +1,8 @@
 //! The HTTP API that every node serves: the Machines API under `/v1`, and Skein's own calls under `/skein/v1`.
 //!
-//! Each `Route` declares its access rule, and `admission` checks it. Handlers make no decisions
-//! about routing or Machines: they find the node that owns the resource (`forward`) and use its `NodeHandle`. A call
-//! for another node is forwarded unchanged, with its token, and that node authenticates it again.
+//! Each `Route` declares its access rule, and `admission` checks it. Handlers parse a request, call the
+//! control plane or another part of the node, and format the result. A call for another node is forwarded with its
+//! token, and that node authenticates it again.
 
 mod admission;
 mod apps;
@@ -14,22 +14,17 @@ mod error;
 mod forward;
 mod images;
 mod ips;
-mod lease;
 mod machines;
-mod name_locks;
 mod org_queue;
-mod placement;
 mod platform;
 mod policies;
 mod release_target;
-mod release_token;
 mod releases;
 mod route;
 mod routes;
 mod secret_keys;
 mod secrets;
 mod shares;
-mod silence;
 mod skein;
 mod state;
 #[cfg(test)]
@@ -45,9 +40,9 @@ use skein_clock as clock;
 use skein_entropy::Entropy;
 use skein_model::{RequestId, TokenId};
 use skein_node::{Api, NodeHandle};
-use state::{ApiState, READ_YOUR_WRITES};
+use state::ApiState;
 
-/// All routes of a node, and the tasks that carry out releases.
+/// All routes of a node, and the task that exports its metrics.
 pub fn api(node: NodeHandle) -> Api {
     let state = ApiState::new(node, routes::router);
     let router = routes::router(&state)
@@ -58,9 +53,7 @@ pub fn api(node: NodeHandle) -> Api {
         .layer(middleware::map_request(forward::ignore_headers_of_clients))
         .layer(middleware::from_fn_with_state(state.clone(), add_request_id))
         .with_state(state.clone());
-    let mut tasks = releases::tasks(&state);
-    tasks.extend(skein::export_task(state.node()));
-    Api { router, tasks }
+    Api { router, tasks: Vec::from_iter(skein::export_task(state.node())) }
 }
 
 /// Adds a request id to each response, as the Machines API does.

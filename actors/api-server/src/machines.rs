@@ -3,27 +3,16 @@
 //! A call about one Machine is answered by that Machine's node. [`at_owner`] forwards it there before the handler runs,
 //! so the handlers of such calls, for example those in [`verbs`], see only Machines of this node.
 
-mod create;
-mod deferred;
 mod exec;
 mod leases;
 mod list;
 mod metadata;
-mod naming;
 mod owner;
 mod processes;
-mod rights;
-mod target;
 mod verbs;
 mod wait;
 
-pub(super) use create::{create_here, wait_until_visible};
-pub(super) use deferred::defer;
-pub(super) use leases::check_lease;
-pub(super) use list::all_of;
 pub(super) use owner::at_owner;
-pub(super) use target::TargetMachine;
-pub(super) use verbs::{destroy_here, update_here};
 
 use super::route::{Access, Route, any, delete, get, patch, post, put};
 
@@ -37,7 +26,7 @@ pub(super) fn routes() -> Vec<Route> {
     use Access::{Machine, Token};
     let of_app = [
         get("/v1/apps/{app}/machines", Machine, list::list),
-        post("/v1/apps/{app}/machines", Token, create::create),
+        post("/v1/apps/{app}/machines", Token, verbs::create),
     ];
     let of_one = [
         get("/v1/apps/{app}/machines/{machine}", Machine, verbs::show),

@@ -13,7 +13,6 @@ use super::ApiState;
 use super::auth::Caller;
 use super::body::{JsonBody, ok};
 use super::error::ApiError;
-use super::placement::open_regions;
 use super::route::{Access, Route, any, get, post};
 
 /// The paths of the Machines API that are not implemented.
@@ -100,7 +99,7 @@ async fn placements(
 ) -> Result<Response, ApiError> {
     caller.org(&state.facts(), Some(body.org_slug.as_str()).filter(|org| !org.is_empty()))?;
     let node = state.node();
-    let open: BTreeSet<RegionCode> = open_regions(&node.reader.load());
+    let open: BTreeSet<RegionCode> = state.control().open_regions();
     let wanted: Vec<&str> = body.region.split(',').map(str::trim).filter(|name| !name.is_empty()).collect();
     if let Some(unknown) = wanted.iter().find(|name| node.regions.matches(name, node.region).is_none()) {
         node.regions.find(unknown).map_err(|error| ApiError::bad_request(error.to_string()))?;

@@ -241,7 +241,7 @@ async fn explain_packet(
     })?;
     let machine: MachineId = machine.parse().map_err(|_| ApiError::not_found("machine"))?;
     let known = cluster_view.machine(machine).filter(|machine| machine.record.app == app);
-    known.ok_or_else(|| super::silence::machine_not_in_cluster_view(&state))?;
+    known.ok_or_else(|| state.control().machine_not_in_cluster_view())?;
     let explanation = explain(&cluster_view, machine, protocol, to);
     Ok(super::body::complete::ok(&explanation.ok_or_else(|| ApiError::not_found("machine"))?))
 }

@@ -50,7 +50,7 @@ impl Route {
         self
     }
 
-    /// Forwards each call to the node of the Machine in the path. The handler gets the Machine as `TargetMachine`.
+    /// Forwards each call to the node of the Machine in the path. The handler gets the Machine as `LocalMachine`.
     pub(super) fn at_owner(self) -> Self {
         Self { at_owner: true, ..self }
     }

@@ -13,15 +13,16 @@ use ring::hmac;
 use skein_api_types::secrets::{SecretJson, SecretList, SetSecret, UpdateSecrets};
 use skein_clock as clock;
 use skein_cluster::identity::DataKey;
+use skein_control::READ_YOUR_WRITES;
 use skein_model::facts::{Command, MAX_SECRET, Secret, SecretsChange, TENANCY_LEVEL};
 use skein_model::{AppId, SecretName};
 use skein_node::secrets::context;
 
+use super::ApiState;
 use super::auth::Caller;
 use super::body::{JsonBody, JsonBodyWithNull, Params, json, ok};
 use super::error::ApiError;
 use super::route::{Access, OlderClient, Route, delete, get, post};
-use super::{ApiState, READ_YOUR_WRITES};
 
 pub(super) fn routes() -> Vec<Route> {
     use Access::Token;

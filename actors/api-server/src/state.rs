@@ -1,9 +1,10 @@
 //! The state that all handlers share.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
+use skein_control::Control;
 use skein_locks::Locks;
 use skein_model::OrgId;
 use skein_model::facts::{Command, Facts, Outcome};
@@ -11,21 +12,12 @@ use skein_node::NodeHandle;
 use tokio_util::task::TaskTracker;
 
 use crate::error::ApiError;
-use crate::lease::Leases;
-use crate::name_locks::NameLocks;
 use crate::org_queue::OrgQueues;
-
-/// How long a call waits until its change has reached this node's own cluster view. After that the response is sent
-/// anyway.
-pub(crate) const READ_YOUR_WRITES: Duration = Duration::from_secs(2);
 
 /// The node, and what the API keeps between calls. Clones share it.
 #[derive(Clone)]
 pub(crate) struct ApiState {
     node: Arc<NodeHandle>,
-    // Locked only for short accesses to a small map, never across an await.
-    leases: Arc<Mutex<Leases>>,
-    pub(crate) name_locks: Arc<NameLocks>,
     /// The calls that create and remove WireGuard peers.
     pub(crate) peer_changes: Arc<OrgQueues>,
     /// Locked while an organization takes addresses or ports.
@@ -40,8 +32,6 @@ impl ApiState {
     pub(crate) fn new(node: NodeHandle, routes: fn(&Self) -> Router<Self>) -> Self {
         Self {
             node: Arc::new(node),
-            leases: Arc::default(),
-            name_locks: Arc::default(),
             peer_changes: Arc::default(),
             share_locks: Arc::default(),
             tasks: TaskTracker::new(),
@@ -58,8 +48,8 @@ impl ApiState {
         self.node().cluster_store.state()
     }
 
-    pub(crate) fn leases<T>(&self, with: impl FnOnce(&mut Leases) -> T) -> T {
-        with(&mut self.leases.lock().unwrap_or_else(PoisonError::into_inner))
+    pub(crate) fn control(&self) -> &Control {
+        &self.node.control
     }
 
     /// Waits until this node has applied the cluster store entry with this index. Returns `false` after `timeout`.

@@ -11,10 +11,10 @@ use rustls::pki_types::pem::PemObject as _;
 use skein_certs::{AcmeConfig, ExternalAccount, Orderer, Resolver};
 use skein_cluster::BoxFuture;
 use skein_cluster::identity::DataKey;
+use skein_control::Convergence;
 use tokio_util::sync::CancellationToken;
 
 use super::config::Acme;
-use super::convergence::Convergence;
 
 /// How long edges may take to learn of an ACME challenge. A node that is silent for longer does not count as live.
 const BARRIER_TIMEOUT: Duration = Duration::from_secs(10);

@@ -1,7 +1,6 @@
 //! The configuration file of a node, `node.toml`.
 
 mod anycast;
-mod app_ports;
 mod dns;
 mod edge;
 mod egress;
@@ -16,12 +15,12 @@ use std::time::Duration;
 
 pub use anycast::AnycastSettings;
 use anyhow::Context as _;
-pub use app_ports::AppPorts;
 pub use dns::DnsSettings;
 pub use edge::EdgeLimits;
 pub use egress::EgressPool;
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use serde::{Deserialize, Deserializer, Serialize};
+pub use skein_control::AppPorts;
 use skein_images::Mirrors;
 use skein_machine::limits::SizeSettings;
 use skein_model::facts::Pools;

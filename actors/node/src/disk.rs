@@ -9,10 +9,10 @@ use skein_clock as clock;
 use skein_cluster::ClusterViewReader;
 use skein_cluster::gossip::Gossip;
 use skein_machine::{LayerWatch, Machines};
-use skein_model::disk::{DiskReport, VolumeSizes};
-use skein_model::facts::{DISKS_LEVEL, Facts, PLACEMENT_LEVEL};
+use skein_model::NodeNumber;
+use skein_model::disk::DiskReport;
+use skein_model::facts::{DISKS_LEVEL, PLACEMENT_LEVEL};
 use skein_model::room::Room;
-use skein_model::{AppId, NodeNumber};
 use skein_progress as progress;
 use skein_storage::cluster_store::ClusterStore;
 use skein_storage::database::MIN_FREE_SPACE;
@@ -151,19 +151,4 @@ impl DiskWatch {
             clock::next_tick(VOLUME_INTERVAL).await;
         }
     }
-}
-
-/// The disk space of an app's volumes on this node.
-pub async fn volume_sizes(
-    machines: &Machines,
-    facts: &Facts,
-    own: NodeNumber,
-    app: AppId,
-) -> io::Result<VolumeSizes> {
-    let volumes: Vec<_> = facts.volumes_of(app).filter(|volume| volume.node == own).collect();
-    let mut sizes = VolumeSizes::default();
-    for volume in volumes {
-        sizes.0.insert(volume.id.clone(), machines.volume_size(&volume.id).await?);
-    }
-    Ok(sizes)
 }

@@ -9,7 +9,8 @@ use skein_cluster::gossip::Gossip;
 use skein_cluster::identity::Identity;
 use skein_cluster::metrics::Durations;
 use skein_cluster::publish::PublishStatus;
-use skein_cluster::{BoxFuture, ClusterViewReader, barrier};
+use skein_cluster::{BoxFuture, ClusterViewReader};
+use skein_control::{Control, Convergence};
 use skein_dns::Dns;
 use skein_edge::Edge;
 use skein_events::EventKind;
@@ -19,20 +20,17 @@ use skein_model::edges::Unready;
 use skein_model::isolation::Isolation;
 use skein_model::key::NodeRecord;
 use skein_model::region::Regions;
-use skein_model::wire::NodeVersions;
 use skein_model::{NodeName, NodeNumber, RegionCode};
 use skein_routing::explain::{RequestRecord, RequestRef};
 use skein_storage::cluster_store::ClusterStore;
 use skein_wireguard::PacketRouter;
 use tokio::sync::watch;
-use tokio::time::Instant;
 
 use super::activity::{ActivityFeed, ActivitySources};
 use super::actor_tree::ActorTree;
 use super::autostop::Autostop;
 use super::collector::CollectorWatch;
 use super::config::{AppPorts, NodeConfig};
-use super::convergence::Convergence;
 use super::edge_state::EdgeState;
 use super::egress::Egress;
 use super::events::Events;
@@ -58,6 +56,7 @@ pub struct NodeHandle {
     pub machines: Machines,
     pub images: Images,
     pub backups: Backups,
+    pub control: Control,
     /// The settings, with `data_dir` as an absolute path.
     pub config: Arc<NodeConfig>,
     /// The data directory that the node found at its start.
@@ -107,15 +106,7 @@ pub struct NodeHandle {
 
 impl NodeHandle {
     pub fn convergence(&self) -> Convergence {
-        Convergence {
-            number: self.number,
-            machines: self.machines.clone(),
-            gossip: self.gossip.clone(),
-            record: self.record.clone(),
-            cluster_store: self.cluster_store.clone(),
-            backhaul: self.backhaul.clone(),
-            reader: self.reader.clone(),
-        }
+        self.control.convergence()
     }
 
     pub(crate) fn readiness(&self) -> Readiness {
@@ -171,18 +162,6 @@ impl NodeHandle {
         }
     }
 
-    /// As [`Convergence::barrier`], without the cluster store, so that a node which is behind the cluster store can be
-    /// drained.
-    ///
-    /// # Errors
-    /// As [`Convergence::barrier`].
-    pub async fn gossip_barrier(&self, timeout: Duration) -> anyhow::Result<()> {
-        let own = NodeVersions { applied: 0, ..self.convergence().own_versions().await? };
-        let transport = barrier::GossipOnly(self.backhaul.clone());
-        barrier::run(&self.reader, own, &transport, Instant::now() + timeout).await?;
-        Ok(())
-    }
-
     /// Why this node should get no clients.
     pub fn unready(&self) -> Option<Unready> {
         self.readiness().unready()
@@ -204,7 +183,7 @@ impl NodeHandle {
     pub async fn announce_drain(&self, timeout: Duration) -> anyhow::Result<()> {
         self.leave().await?;
         self.set_draining(true);
-        self.gossip_barrier(timeout).await
+        Ok(self.convergence().gossip_barrier(timeout).await?)
     }
 
     pub fn is_draining(&self) -> bool {

@@ -115,9 +115,7 @@ impl Inbound for NodeInbound {
                 Query::Backups(request) => Ok(this.node.backups.answer(&request).await),
                 Query::BackupDirectory(call) => Ok(skein_backups::answer_directory_call(call).await),
                 Query::VolumeSizes(app) => {
-                    let facts = this.node.cluster_store.state();
-                    let sizes =
-                        crate::disk::volume_sizes(&this.node.machines, &facts, this.node.number, app).await;
+                    let sizes = this.node.control.volume_sizes(app).await;
                     sizes.map(|sizes| codec::encode(&sizes).into()).map_err(|error| error.to_string())
                 }
                 Query::Archive { name, offset, length } => {

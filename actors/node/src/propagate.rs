@@ -84,7 +84,7 @@ pub(super) async fn nodes(
 }
 
 /// Gives gossip the current records of the Machines. They stay borrowed meanwhile, so that they cannot overwrite later ones.
-pub(super) fn gossip_machines(machines: &Machines, gossip: &Gossip) {
+fn gossip_machines(machines: &Machines, gossip: &Gossip) {
     let result = gossip.set_machines(&machines.records().borrow());
     progress::record(&result);
     if let Err(error) = result {
@@ -93,7 +93,7 @@ pub(super) fn gossip_machines(machines: &Machines, gossip: &Gossip) {
 }
 
 /// As [`gossip_machines`], for the node's own record.
-pub(super) fn gossip_record(record: &watch::Receiver<NodeRecord>, gossip: &Gossip) {
+fn gossip_record(record: &watch::Receiver<NodeRecord>, gossip: &Gossip) {
     let result = gossip.set_node(&record.borrow());
     progress::record(&result);
     if let Err(error) = result {

@@ -5,7 +5,7 @@ use skein_model::facts::{Command, Facts, Proposal, Scope, Token};
 use skein_model::{NetworkName, OrgId, TokenId};
 use ulid::Ulid;
 
-use super::{Caller, TokenText};
+use super::*;
 
 struct Fixture {
     state: Facts,
@@ -59,7 +59,7 @@ fn authorization(text: &str) -> HeaderMap {
 fn valid_tokens_are_admitted_and_invalid_ones_get_the_same_401() {
     let Fixture { state, operator, .. } = fixture();
     for scheme in ["Bearer", "bearer", "FlyV1"] {
-        let caller = Caller::from_api_token(&state, &authorization(&format!("{scheme} {operator}"))).unwrap();
+        let caller = from_api_token(&state, &authorization(&format!("{scheme} {operator}"))).unwrap();
         assert_eq!(caller.scope, Scope::Cluster);
     }
     let unknown = TokenText::generate(TokenId(Ulid(99)));
@@ -74,7 +74,7 @@ fn valid_tokens_are_admitted_and_invalid_ones_get_the_same_401() {
     bad.push(authorization(&operator.to_string()));
     bad.push(authorization(&format!("Bearer {}", operator.to_string().to_uppercase())));
     for headers in bad {
-        let error = Caller::from_api_token(&state, &headers).unwrap_err();
+        let error = from_api_token(&state, &headers).unwrap_err();
         assert_eq!(error.status, StatusCode::UNAUTHORIZED, "{headers:?}");
         assert_eq!(error.message, "Authenticate: token validation error");
     }
@@ -84,40 +84,46 @@ fn valid_tokens_are_admitted_and_invalid_ones_get_the_same_401() {
 fn a_revoked_token_is_refused_at_once() {
     let Fixture { mut state, shop, .. } = fixture();
     let headers = authorization(&format!("Bearer {shop}"));
-    assert!(Caller::from_api_token(&state, &headers).is_ok());
+    assert!(from_api_token(&state, &headers).is_ok());
     apply(&mut state, 50, Command::RevokeToken { id: shop.id });
-    assert_eq!(Caller::from_api_token(&state, &headers).unwrap_err().status, StatusCode::UNAUTHORIZED);
+    assert_eq!(from_api_token(&state, &headers).unwrap_err().status, StatusCode::UNAUTHORIZED);
 }
 
 #[test]
 fn organization_token_reaches_only_its_own_apps() {
     let Fixture { state, operator, shop, .. } = fixture();
-    let operator = Caller::from_api_token(&state, &authorization(&format!("Bearer {operator}"))).unwrap();
-    let shop = Caller::from_api_token(&state, &authorization(&format!("Bearer {shop}"))).unwrap();
+    let operator = from_api_token(&state, &authorization(&format!("Bearer {operator}"))).unwrap();
+    let shop = from_api_token(&state, &authorization(&format!("Bearer {shop}"))).unwrap();
     for name in ["hello", "till"] {
         assert!(operator.app(&state, name).is_ok());
     }
     assert!(shop.app(&state, "till").is_ok());
     // 403 for the app itself, 404 for resources below it and for an unused name.
-    assert_eq!(shop.app(&state, "hello").unwrap_err().status, StatusCode::FORBIDDEN);
-    assert_eq!(shop.accessible_app(&state, "hello").unwrap_err().status, StatusCode::NOT_FOUND);
-    assert_eq!(shop.app(&state, "free-name").unwrap_err().status, StatusCode::NOT_FOUND);
+    assert_eq!(ApiError::from(shop.app(&state, "hello").unwrap_err()).status, StatusCode::FORBIDDEN);
+    assert_eq!(
+        ApiError::from(shop.accessible_app(&state, "hello").unwrap_err()).status,
+        StatusCode::NOT_FOUND
+    );
+    assert_eq!(ApiError::from(shop.app(&state, "free-name").unwrap_err()).status, StatusCode::NOT_FOUND);
     assert!(operator.require_operator().is_ok());
-    assert_eq!(shop.require_operator().unwrap_err().status, StatusCode::FORBIDDEN);
+    assert_eq!(ApiError::from(shop.require_operator().unwrap_err()).status, StatusCode::FORBIDDEN);
 }
 
 #[test]
 fn organization_is_found_by_slug_or_token_and_hidden_from_others() {
     let Fixture { state, operator, shop, .. } = fixture();
-    let operator = Caller::from_api_token(&state, &authorization(&format!("Bearer {operator}"))).unwrap();
-    let shop = Caller::from_api_token(&state, &authorization(&format!("Bearer {shop}"))).unwrap();
+    let operator = from_api_token(&state, &authorization(&format!("Bearer {operator}"))).unwrap();
+    let shop = from_api_token(&state, &authorization(&format!("Bearer {shop}"))).unwrap();
     assert_eq!(shop.org(&state, None).unwrap().id, SHOP);
     assert_eq!(operator.org(&state, Some("shop")).unwrap().id, SHOP);
-    assert_eq!(operator.org(&state, None).unwrap_err().status, StatusCode::BAD_REQUEST);
-    assert_eq!(operator.org(&state, Some("unused")).unwrap_err().status, StatusCode::NOT_FOUND);
-    let existing = shop.org(&state, Some("personal")).unwrap_err();
+    assert_eq!(ApiError::from(operator.org(&state, None).unwrap_err()).status, StatusCode::BAD_REQUEST);
+    assert_eq!(
+        ApiError::from(operator.org(&state, Some("unused")).unwrap_err()).status,
+        StatusCode::NOT_FOUND
+    );
+    let existing = ApiError::from(shop.org(&state, Some("personal")).unwrap_err());
     assert_eq!(existing.status, StatusCode::FORBIDDEN);
-    assert_eq!(existing, shop.org(&state, Some("unused")).unwrap_err());
+    assert_eq!(existing, ApiError::from(shop.org(&state, Some("unused")).unwrap_err()));
 }
 
 #[test]

@@ -35,14 +35,15 @@ pub(super) async fn ask_others<T: DeserializeOwned + Send + 'static>(
         if node.number == state.node().number || facts.addresses_of_node(node.number).is_empty() {
             continue;
         }
-        let call = forward::call(state, headers, "POST", path, body.clone());
+        let call = state.control().api_call(headers, "POST", path, body.clone());
         let state = state.clone();
         calls.spawn(async move {
+            let peer = state.control().peer(node.number);
             let answer = tokio::select! {
-                answer = forward::ask(&state, node.number, call, TIMEOUT) => answer,
-                () = forward::wait_until_dead(&state, node.number) => Err(ApiError::unavailable("it is unreachable")),
+                answer = forward::ask_for_json(&state, node.number, call, TIMEOUT) => answer,
+                () = peer.until_dead() => Err(ApiError::unavailable("it is unreachable")),
             };
-            (node.name.clone(), answer.and_then(|answer| forward::parse_json(&answer)))
+            (node.name.clone(), answer)
         });
     }
     let mut answers = calls.join_all().await;

@@ -2,15 +2,13 @@
 
 use std::time::Duration;
 
-use axum::extract::State;
 use axum::response::Response;
 use fly_toml::split_words;
 use skein_api_types::machines::{ExecResponse, MachineExec};
+use skein_control::machines::LocalMachine;
 use skein_machine::privileged::Author;
 use skein_machine::{Exec, Executed, MAX_EXEC_TIMEOUT};
 
-use super::target::TargetMachine;
-use crate::ApiState;
 use crate::auth::Caller;
 use crate::body::{JsonBody, ok};
 use crate::error::ApiError;
@@ -47,14 +45,11 @@ fn response(executed: Executed) -> ExecResponse {
 }
 
 pub(super) async fn exec(
-    State(state): State<ApiState>,
     caller: Caller,
-    target: TargetMachine,
+    target: LocalMachine,
     JsonBody(body): JsonBody<MachineExec>,
 ) -> Result<Response, ApiError> {
-    // No lease is checked: a command does not change the Machine's configuration, and clients send no nonce here, even
-    // if they hold the lease.
-    let output = state.node().machines.exec(target.id, requested_exec(body, caller.author())?).await?;
+    let output = target.exec(requested_exec(body, caller.author())?).await?;
     Ok(ok(&response(output)))
 }
 

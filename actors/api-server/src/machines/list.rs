@@ -1,28 +1,20 @@
-//! Lists the Machines of an app. The call is forwarded to every live node that has some of them. The Machines of
-//! nodes that do not answer are taken from this node's cluster view. If that has nothing of such a node, a header of the
-//! response says so.
-
-use std::collections::{BTreeMap, BTreeSet};
+//! Lists the Machines of an app. A header of the response names the nodes of whose Machines nothing is known.
 
 use axum::extract::{OriginalUri, Path, State};
-use axum::http::{HeaderMap, HeaderValue};
+use axum::http::HeaderValue;
 use axum::response::Response;
 use serde::Serialize;
 use skein_api_types::machines::UNKNOWN_NODES;
 use skein_clock as clock;
-use skein_model::facts::App;
-use skein_model::machine::{ImageRef, MachineConfig, MachineJson, MachineState};
+use skein_control::Call;
+use skein_control::machines::MachineList;
+use skein_model::machine::{ImageRef, MachineJson, MachineState};
 use skein_model::region::RegionCode;
-use skein_model::{MachineId, NodeNumber, VersionId};
-use skein_releases::remembered_machines;
+use skein_model::{MachineId, VersionId};
 
-use super::target::from_cluster_view;
-use crate::auth::Caller;
 use crate::body::{Params, ok};
 use crate::error::ApiError;
-use crate::forward::Forwarded;
-use crate::silence::OtherNodes;
-use crate::{ApiState, forward, silence};
+use crate::{ApiState, forward};
 
 /// The filter of a list, from the query parameters.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -60,60 +52,33 @@ impl Filter {
 
 pub(super) async fn list(
     State(state): State<ApiState>,
-    caller: Caller,
-    Forwarded(forwarded): Forwarded,
+    call: Call,
     Path(app): Path<String>,
     OriginalUri(uri): OriginalUri,
     params: Params,
-    headers: HeaderMap,
 ) -> Result<Response, ApiError> {
     let facts = state.facts();
-    let app = caller.accessible_app(&facts, &app)?;
+    let app = call.caller.accessible_app(&facts, &app)?;
     let filter = Filter::parse(&params)?;
-    let mut machines = state.node().machines.list(Some(app.id));
-    let mut unknown_nodes = Vec::new();
-    if !forwarded {
-        let remote = remote_machines(&state, app, &headers, &forward::target(&uri)).await;
-        machines.extend(remote.current.into_iter().chain(remote.last_known));
-        unknown_nodes = remote.unknown_nodes;
-    }
-    machines.retain(|machine| filter.matches(machine) && !facts.is_destroyed(machine.id));
+    let MachineList { mut machines, unknown_nodes } =
+        state.control().list_machines(&call, app, &forward::target(&uri)).await;
+    machines.retain(|machine| filter.matches(machine));
     // As in the Machines API, the newest Machine comes first.
     let creation = |machine: &MachineJson| (clock::sort_key(&machine.created_at).to_owned(), machine.id);
     machines.sort_by_cached_key(|machine| std::cmp::Reverse(creation(machine)));
     // A node that forwarded the call needs complete Machines. It shortens them for its client.
-    let mut response = if params.flag("summary") && !forwarded {
+    let mut response = if params.flag("summary") && !call.is_forwarded() {
         ok(&machines.iter().map(Summary::of).collect::<Vec<_>>())
     } else {
         ok(&machines)
     };
     if !unknown_nodes.is_empty() {
-        let names = HeaderValue::try_from(silence::names(&state, &unknown_nodes));
+        let names =
+            HeaderValue::try_from(Vec::from_iter(unknown_nodes.iter().map(ToString::to_string)).join(", "));
         let names = names.map_err(|error| ApiError::internal(error.to_string()))?;
         response.headers_mut().insert(UNKNOWN_NODES, names);
     }
     Ok(response)
-}
-
-/// All Machines of an app that are known.
-pub(crate) async fn all_of(state: &ApiState, app: &App, headers: &HeaderMap) -> Vec<MachineJson> {
-    let remote = remote_machines(state, app, headers, &format!("/v1/apps/{}/machines", app.name)).await;
-    let mut machines = [state.node().machines.list(Some(app.id)), remote.current, remote.last_known].concat();
-    let facts = state.facts();
-    // A node may have gone away before gossip told of its Machines, or of their configurations.
-    for (_, released) in
-        remembered_machines(&facts, app.id).into_iter().filter(|(node, _)| !remote.answered.contains(node))
-    {
-        if !machines
-            .iter()
-            .any(|machine| machine.id == released.id && machine.config != MachineConfig::default())
-        {
-            machines.retain(|machine| machine.id != released.id);
-            machines.push(released);
-        }
-    }
-    machines.retain(|machine| !facts.is_destroyed(machine.id));
-    machines
 }
 
 /// A Machine without its configuration, checks and events.
@@ -143,58 +108,6 @@ impl<'a> Summary<'a> {
             created_at: &machine.created_at,
             updated_at: &machine.updated_at,
         }
-    }
-}
-
-/// What is known of an app's Machines on other nodes.
-pub(super) struct RemoteMachines {
-    /// The Machines of the nodes that have answered.
-    pub(super) current: Vec<MachineJson>,
-    /// The Machines of the other nodes, from the cluster view or from the latest release.
-    pub(super) last_known: Vec<MachineJson>,
-    /// With this node.
-    answered: BTreeSet<NodeNumber>,
-    /// The nodes that have not answered and are not in the cluster view. They may have further Machines.
-    pub(super) unknown_nodes: Vec<NodeNumber>,
-}
-
-/// Asks the other nodes that have Machines of the app, or may have some because gossip has nothing of them.
-pub(super) async fn remote_machines(
-    state: &ApiState,
-    app: &App,
-    headers: &HeaderMap,
-    target: &str,
-) -> RemoteMachines {
-    let OtherNodes { mut alive, mut unheard, .. } = OtherNodes::of(state);
-    let cluster_view = state.node().reader.load();
-    let known = || cluster_view.apps.get(&app.id).into_iter().flat_map(|view| view.machines.values());
-    let mut with_machines: BTreeSet<NodeNumber> = known().map(|machine| machine.node).collect();
-    if let Some(latest) = state.facts().latest_release(app.id) {
-        with_machines.extend(latest.machines.values().map(|machine| machine.node));
-    }
-    alive.retain(|node| with_machines.contains(node));
-    let answers: BTreeMap<NodeNumber, Vec<MachineJson>> =
-        forward::ask_all(state, alive.into_iter().chain(unheard.clone()), headers, target).await;
-    let is_silent = |node: &NodeNumber| *node != state.node().number && !answers.contains_key(node);
-    unheard.retain(is_silent);
-    let last_known = known()
-        .filter(|machine| is_silent(&machine.node))
-        .filter_map(|machine| Some(from_cluster_view(app, machine, cluster_view.nodes.get(&machine.node)?)))
-        .chain(
-            (!unheard.is_empty())
-                .then(|| remembered_machines(&state.facts(), app.id))
-                .into_iter()
-                .flatten()
-                .filter(|(node, _)| unheard.contains(node))
-                .map(|(_, machine)| machine),
-        )
-        .collect();
-    let answered = answers.keys().copied().chain([state.node().number]).collect();
-    RemoteMachines {
-        answered,
-        current: answers.into_values().flatten().collect(),
-        last_known,
-        unknown_nodes: unheard,
     }
 }
 

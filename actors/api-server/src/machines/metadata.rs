@@ -1,20 +1,16 @@
 //! Metadata of a Machine. Private DNS finds Machines by it, with names such as
-//! `<value>.<key>.kv._metadata.<app>.internal`. A change does not restart the Machine and needs no lease: flyctl's
-//! blue-green deploys change the metadata of leased Machines without sending the nonce.
+//! `<value>.<key>.kv._metadata.<app>.internal`. A change does not restart the Machine.
 
 use std::collections::BTreeMap;
 
-use axum::extract::{Path, State};
+use axum::extract::Path;
 use axum::http::StatusCode;
 use axum::response::Response;
 use serde::Deserialize;
 use serde_json::json;
-use skein_model::AppId;
-use skein_model::facts::Facts;
+use skein_control::ControlError;
+use skein_control::machines::LocalMachine;
 
-use super::rights::Control;
-use super::target::TargetMachine;
-use crate::ApiState;
 use crate::body::{JsonBody, JsonBodyWithNull, no_content, ok};
 use crate::error::ApiError;
 
@@ -43,86 +39,55 @@ fn refuse_updated_at(updated_at: Option<&str>) -> Result<(), ApiError> {
     }
 }
 
-pub(super) async fn all(State(state): State<ApiState>, target: TargetMachine) -> Result<Response, ApiError> {
-    Ok(ok(&target.machine(&state)?.config.metadata))
+pub(super) async fn all(target: LocalMachine) -> Result<Response, ApiError> {
+    Ok(ok(&target.get()?.config.metadata))
 }
 
 pub(super) async fn change(
-    State(state): State<ApiState>,
-    target: TargetMachine,
-    control: Control,
+    target: LocalMachine,
     JsonBodyWithNull(body): JsonBodyWithNull<UpdateMetadata>,
 ) -> Result<Response, ApiError> {
     let UpdateMetadata { metadata, machine_version, updated_at } = body;
     refuse_updated_at(updated_at.as_deref())?;
-    apply(&state, &target, control, metadata, machine_version.filter(|version| !version.is_empty())).await
+    apply(&target, metadata, machine_version.filter(|version| !version.is_empty())).await
 }
 
 pub(super) async fn show(
-    State(state): State<ApiState>,
-    target: TargetMachine,
+    target: LocalMachine,
     Path((_, _, key)): Path<(String, String, String)>,
 ) -> Result<Response, ApiError> {
-    let machine = target.machine(&state)?;
+    let machine = target.get()?;
     let value = machine.config.metadata.get(&key).ok_or_else(|| ApiError::not_found("metadata key"))?;
     Ok(ok(&json!({ "value": value })))
 }
 
 pub(super) async fn set(
-    State(state): State<ApiState>,
-    target: TargetMachine,
-    control: Control,
+    target: LocalMachine,
     Path((_, _, key)): Path<(String, String, String)>,
     JsonBody(body): JsonBody<SetMetadata>,
 ) -> Result<Response, ApiError> {
     refuse_updated_at(body.updated_at.as_deref())?;
-    apply(&state, &target, control, BTreeMap::from([(key, Some(body.value))]), None).await
+    apply(&target, BTreeMap::from([(key, Some(body.value))]), None).await
 }
 
 pub(super) async fn remove(
-    State(state): State<ApiState>,
-    target: TargetMachine,
-    control: Control,
+    target: LocalMachine,
     Path((_, _, key)): Path<(String, String, String)>,
 ) -> Result<Response, ApiError> {
-    apply(&state, &target, control, BTreeMap::from([(key, None)]), None).await
+    apply(&target, BTreeMap::from([(key, None)]), None).await
 }
 
 async fn apply(
-    state: &ApiState,
-    target: &TargetMachine,
-    control: Control,
+    target: &LocalMachine,
     changes: BTreeMap<String, Option<String>>,
     expected_version: Option<String>,
 ) -> Result<Response, ApiError> {
-    if let Some(app) = target.caller.machine_app {
-        check_no_policy_selects(&state.facts(), app, &changes)?;
-    }
-    control.check_metadata()?;
-    state.node().machines.set_metadata(target.id, changes, expected_version).await.map_err(|error| {
-        let stale = matches!(error, skein_machine::MachineError::Version { .. });
+    target.set_metadata(changes, expected_version).await.map_err(|error| {
+        let stale = matches!(error, ControlError::Machine(skein_machine::MachineError::Version { .. }));
         let error = ApiError::from(error);
         if stale { ApiError::new(StatusCode::PRECONDITION_FAILED, error.message) } else { error }
     })?;
     Ok(no_content())
-}
-
-/// Refuses keys by which a network policy of the app selects. With them, a program could leave a policy that
-/// restricts it, or join one that allows more.
-fn check_no_policy_selects(
-    facts: &Facts,
-    app: AppId,
-    changes: &BTreeMap<String, Option<String>>,
-) -> Result<(), ApiError> {
-    for policy in facts.policies_of(app) {
-        if let Some(key) = policy.selector.metadata.keys().find(|key| changes.contains_key(*key)) {
-            return Err(ApiError::forbidden(format!(
-                "the network policy {:?} selects Machines by the metadata key {key:?}; changing it needs a token",
-                policy.name
-            )));
-        }
-    }
-    Ok(())
 }
 
 #[cfg(test)]

@@ -1,26 +1,20 @@
 //! `GET …/ps`: lists the processes of a Machine.
 
-use axum::extract::State;
 use axum::response::Response;
+use skein_control::machines::LocalMachine;
 use skein_machine::ProcessStat;
 
-use super::target::TargetMachine;
-use crate::ApiState;
 use crate::body::{Params, ok};
 use crate::error::ApiError;
 
-pub(super) async fn list(
-    State(state): State<ApiState>,
-    target: TargetMachine,
-    params: Params,
-) -> Result<Response, ApiError> {
+pub(super) async fn list(target: LocalMachine, params: Params) -> Result<Response, ApiError> {
     let key = sort_key(params.get("sort_by").unwrap_or_default())?;
     let is_descending = match params.get("order").unwrap_or_default() {
         "" | "asc" => false,
         "desc" => true,
         other => return Err(ApiError::bad_request(format!("order must be asc or desc, not {other:?}"))),
     };
-    let mut processes = state.node().machines.processes(target.id).await?;
+    let mut processes = target.processes().await?;
     processes.sort_by_key(key);
     if is_descending {
         processes.reverse();

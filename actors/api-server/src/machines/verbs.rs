@@ -1,127 +1,52 @@
-//! The operations on a single Machine: update, start, stop, restart, suspend, destroy and others. The Machine is always
-//! on this node.
+//! The calls that create and change a single Machine.
 
 use std::time::Duration;
 
-use axum::extract::State;
-use axum::http::{HeaderMap, Uri};
+use axum::extract::{Path, State};
+use axum::http::Uri;
 use axum::response::Response;
 use serde::Serialize;
-use skein_api_types::machines::{SendSignal, StopMachine, UpdateMachine};
-use skein_machine::validate::check_and_set_defaults;
-use skein_machine::{MachineError, Update};
-use skein_model::MachineId;
-use skein_model::machine::{GoDuration, MachineConfig, MachineJson, MachineState};
+use skein_api_types::machines::{CreateMachine, SendSignal, StopMachine, UpdateMachine};
+use skein_control::machines::{LocalMachine, Stop};
+use skein_control::{Call, ControlError};
+use skein_machine::MachineError;
+use skein_model::machine::{GoDuration, MachineState};
 
-use super::create::{check_public_ports, lsvd_not_supported};
-use super::leases::check_lease;
-use super::rights::Control;
-use super::target::TargetMachine;
 use crate::ApiState;
 use crate::body::{JsonBody, Params, ok, ok_true};
 use crate::error::ApiError;
-use crate::images::ImageRequest;
-use crate::volumes::mounts::node_of_volumes;
 
-pub(super) async fn show(State(state): State<ApiState>, target: TargetMachine) -> Result<Response, ApiError> {
-    Ok(ok(&target.machine(&state)?))
+pub(super) async fn create(
+    State(state): State<ApiState>,
+    call: Call,
+    Path(app): Path<String>,
+    JsonBody(body): JsonBody<CreateMachine>,
+) -> Result<Response, ApiError> {
+    let app = call.caller.accessible_app(&state.facts(), &app)?.clone();
+    Ok(ok(&state.control().create_machine(&call, &app, body).await?))
 }
 
-/// Checks the request and takes the configuration out of it.
-///
-/// # Errors
-/// If the configuration is missing or invalid, or the request sets an unsupported field.
-pub(super) fn take_config(body: &mut UpdateMachine) -> Result<MachineConfig, ApiError> {
-    if body.lsvd {
-        return Err(lsvd_not_supported());
-    }
-    if body.lease_ttl.is_some_and(|ttl| ttl > 0) {
-        return Err(ApiError::not_supported(
-            "lease_ttl in an update (take the lease first, with a call of its own)",
-        ));
-    }
-    let mut config = body.config.take().ok_or_else(|| ApiError::bad_request("config is needed"))?;
-    check_and_set_defaults(&mut config)?;
-    Ok(config)
+pub(super) async fn show(machine: LocalMachine) -> Result<Response, ApiError> {
+    Ok(ok(&machine.get()?))
 }
 
 pub(super) async fn update(
-    State(state): State<ApiState>,
-    target: TargetMachine,
-    headers: HeaderMap,
+    machine: LocalMachine,
     JsonBody(body): JsonBody<UpdateMachine>,
 ) -> Result<Response, ApiError> {
-    Ok(ok(&update_here(&state, &target, &headers, body).await?))
+    Ok(ok(&machine.update(body).await?))
 }
 
-pub(crate) async fn update_here(
-    state: &ApiState,
-    target: &TargetMachine,
-    headers: &HeaderMap,
-    mut body: UpdateMachine,
-) -> Result<MachineJson, ApiError> {
-    check_lease(state, target.id, headers)?;
-    let mut config = take_config(&mut body)?;
-    let facts = state.facts();
-    // Look the Machine up on this node: the cluster view may not contain a newly created Machine yet.
-    let app = state.node().machines.app_of(target.id).and_then(|(app, _)| facts.app(app));
-    let app = app.ok_or_else(|| ApiError::not_found("app"))?;
-    check_public_ports(state, app.id, &config)?;
-    if let Some(node) = node_of_volumes(state, app, &config, Some(target.id))?
-        && node != state.node().number
-    {
-        return Err(ApiError::unprocessable(
-            "a volume of this configuration is on another node; destroy the machine and make one there",
-        ));
-    }
-    let region = state.node().region;
-    if body.region.is_some_and(|requested| !requested.is_empty() && requested != region.as_str()) {
-        return Err(ApiError::bad_request(format!(
-            "the Machine is in {region} and can't be moved; create one in the other region"
-        )));
-    }
-    let MachineJson { name, config: previous, state: before, .. } = target.machine(state)?;
-    if body.name.is_some_and(|requested| !requested.is_empty() && requested != name) {
-        return Err(ApiError::bad_request(format!("the Machine's name is {name:?} and can't be changed")));
-    }
-    ImageRequest { state, caller: target.caller, headers, app }.pin(&mut config, Some(&previous)).await?;
-    let update = Update {
-        skip_launch: body.skip_launch || (!config.standbys().is_empty() && before != MachineState::Started),
-        config,
-        author: target.caller.author(),
-        user: body.user,
-        drain: target.caller.if_release(body.skein_drain).map(|time| time.0),
-        cordon: body.skip_service_registration,
-        current_version: body.current_version.filter(|version| !version.is_empty()),
-    };
-    Ok(state.node().machines.update(target.id, update).await?)
-}
-
-pub(super) async fn destroy(
-    State(state): State<ApiState>,
-    target: TargetMachine,
-    params: Params,
-    headers: HeaderMap,
-) -> Result<Response, ApiError> {
-    check_lease(&state, target.id, &headers)?;
+pub(super) async fn destroy(machine: LocalMachine, params: Params) -> Result<Response, ApiError> {
     // Clients use either name.
-    let force = params.flag("force") || params.flag("kill");
-    destroy_here(&state, target.id, force).await?;
+    machine.destroy(params.flag("force") || params.flag("kill")).await.map_err(precondition_as_conflict)?;
     Ok(ok_true())
-}
-
-pub(crate) async fn destroy_here(state: &ApiState, id: MachineId, force: bool) -> Result<(), ApiError> {
-    state.node().machines.destroy(id, force).await.map_err(precondition_as_conflict)?;
-    state.leases(|leases| leases.forget(id));
-    // The caller's next list must not show the Machine.
-    state.node().machines.wait_while_destroying(id).await;
-    Ok(())
 }
 
 /// Converts an error of `start` or `destroy`. For these two calls, the Machines API reports a failed precondition (such
 /// as the wrong Machine state) as 409 instead of the usual 412.
-fn precondition_as_conflict(error: MachineError) -> ApiError {
-    if matches!(error, MachineError::Precondition(_)) {
+fn precondition_as_conflict(error: ControlError) -> ApiError {
+    if matches!(error, ControlError::Machine(MachineError::Precondition(_))) {
         return ApiError::conflict(error.to_string());
     }
     error.into()
@@ -134,99 +59,61 @@ struct Started {
     previous_state: MachineState,
 }
 
-pub(super) async fn start(
-    State(state): State<ApiState>,
-    target: TargetMachine,
-    headers: HeaderMap,
-) -> Result<Response, ApiError> {
-    check_lease(&state, target.id, &headers)?;
-    let previous_state =
-        state.node().machines.start_machine(target.id).await.map_err(precondition_as_conflict)?;
-    let status = target.machine(&state)?.state;
-    Ok(ok(&Started { message: "", status, previous_state }))
+pub(super) async fn start(machine: LocalMachine) -> Result<Response, ApiError> {
+    let previous_state = machine.start().await.map_err(precondition_as_conflict)?;
+    Ok(ok(&Started { message: "", status: machine.get()?.state, previous_state }))
 }
 
 /// Begins to suspend the Machine and responds at once. Clients call the `wait` endpoint with `state=suspended` to learn
 /// when the Machine is suspended.
-pub(super) async fn suspend(
-    State(state): State<ApiState>,
-    target: TargetMachine,
-    headers: HeaderMap,
-) -> Result<Response, ApiError> {
-    check_lease(&state, target.id, &headers)?;
-    state.node().machines.suspend(target.id).await?;
+pub(super) async fn suspend(machine: LocalMachine) -> Result<Response, ApiError> {
+    machine.suspend().await?;
     Ok(ok_true())
 }
 
 pub(super) async fn stop(
-    State(state): State<ApiState>,
-    target: TargetMachine,
-    control: Control,
-    headers: HeaderMap,
+    machine: LocalMachine,
     JsonBody(body): JsonBody<StopMachine>,
 ) -> Result<Response, ApiError> {
-    check_lease(&state, target.id, &headers)?;
-    control.check_signal(body.signal().as_deref())?;
-    match target.caller.if_release(body.skein_drain) {
-        Some(drain) => state.node().machines.drain_and_stop(target.id, Some(drain.0)).await?,
-        None => _ = state.node().machines.stop(target.id, body.signal(), body.timeout()).await?,
-    }
+    machine
+        .stop(Stop {
+            signal: body.signal(),
+            timeout: body.timeout(),
+            drain: body.skein_drain.map(|time| time.0),
+        })
+        .await?;
     Ok(ok_true())
 }
 
 pub(super) async fn restart(
-    State(state): State<ApiState>,
-    target: TargetMachine,
-    control: Control,
+    machine: LocalMachine,
     params: Params,
-    headers: HeaderMap,
     JsonBody(body): JsonBody<StopMachine>,
 ) -> Result<Response, ApiError> {
-    check_lease(&state, target.id, &headers)?;
     let signal = params.get("signal").map(str::to_owned).or_else(|| body.signal());
-    control.check_signal(signal.as_deref())?;
     let timeout = params.get("timeout").map(parse_duration).transpose()?.filter(|timeout| !timeout.is_zero());
     let timeout = timeout.or_else(|| body.timeout());
     // `force_stop` is passed on as a timeout of zero, which makes `restart` kill the process at once.
     let timeout = if params.flag("force_stop") { Some(Duration::ZERO) } else { timeout };
-    match target.caller.if_release(body.skein_drain) {
-        Some(drain) => state.node().machines.drain_and_restart(target.id, Some(drain.0)).await?,
-        None => _ = state.node().machines.restart(target.id, signal, timeout).await?,
-    }
+    machine.restart(Stop { signal, timeout, drain: body.skein_drain.map(|time| time.0) }).await?;
     Ok(ok_true())
 }
 
 pub(super) async fn signal(
-    State(state): State<ApiState>,
-    target: TargetMachine,
-    control: Control,
-    headers: HeaderMap,
+    machine: LocalMachine,
     JsonBody(body): JsonBody<SendSignal>,
 ) -> Result<Response, ApiError> {
-    check_lease(&state, target.id, &headers)?;
-    let signal = body.signal.text();
-    control.check_signal(Some(&signal))?;
-    state.node().machines.signal(target.id, signal).await?;
+    machine.signal(body.signal.text()).await?;
     Ok(ok_true())
 }
 
-pub(super) async fn cordon(
-    State(state): State<ApiState>,
-    target: TargetMachine,
-    headers: HeaderMap,
-) -> Result<Response, ApiError> {
-    check_lease(&state, target.id, &headers)?;
-    state.node().machines.cordon(target.id).await?;
+pub(super) async fn cordon(machine: LocalMachine) -> Result<Response, ApiError> {
+    machine.cordon().await?;
     Ok(ok_true())
 }
 
-pub(super) async fn uncordon(
-    State(state): State<ApiState>,
-    target: TargetMachine,
-    headers: HeaderMap,
-) -> Result<Response, ApiError> {
-    check_lease(&state, target.id, &headers)?;
-    state.node().machines.uncordon(target.id).await?;
+pub(super) async fn uncordon(machine: LocalMachine) -> Result<Response, ApiError> {
+    machine.uncordon().await?;
     Ok(ok_true())
 }
 
@@ -244,20 +131,16 @@ const DEFAULT_EVENTS: usize = 20;
 /// The maximum number of events in a response.
 const MAX_EVENTS: usize = 50;
 
-pub(super) async fn events(
-    State(state): State<ApiState>,
-    target: TargetMachine,
-    params: Params,
-) -> Result<Response, ApiError> {
+pub(super) async fn events(machine: LocalMachine, params: Params) -> Result<Response, ApiError> {
     let limit = params.get("limit").map(str::parse::<usize>).transpose();
     let limit = limit.map_err(|_| ApiError::bad_request("limit must be a number"))?.unwrap_or(DEFAULT_EVENTS);
-    let mut events = target.machine(&state)?.events;
+    let mut events = machine.get()?.events;
     events.truncate(limit.min(MAX_EVENTS));
     Ok(ok(&events))
 }
 
 /// Responds with 501, naming the part of the path after `/v1/apps/{app}/machines/{machine}/`.
-pub(super) async fn not_supported(_target: TargetMachine, uri: Uri) -> ApiError {
+pub(super) async fn not_supported(_machine: LocalMachine, uri: Uri) -> ApiError {
     let operation = uri.path().splitn(7, '/').nth(6).unwrap_or_default();
     ApiError::not_supported(&format!("the Machine operation `{operation}`"))
 }
@@ -265,19 +148,6 @@ pub(super) async fn not_supported(_target: TargetMachine, uri: Uri) -> ApiError 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn update_refuses_unsupported_fields() {
-        let take_config = |mut body: serde_json::Value| {
-            body["config"] = serde_json::json!({"image": "skein/hello"});
-            take_config(&mut serde_json::from_value(body).unwrap())
-        };
-        assert!(take_config(serde_json::json!({"lsvd": false, "lease_ttl": 0})).is_ok());
-        for (name, value) in [("lsvd", serde_json::json!(true)), ("lease_ttl", serde_json::json!(30))] {
-            let error = take_config(serde_json::json!({ name: value })).unwrap_err();
-            assert!(error.status == 501 && error.message.starts_with(name), "{}", error.message);
-        }
-    }
 
     #[test]
     fn a_signal_is_a_name_or_a_number() {

@@ -2,16 +2,14 @@
 
 use std::time::Duration;
 
-use axum::extract::State;
 use axum::response::Response;
 use skein_api_types::machines::WaitResponse;
+use skein_control::machines::LocalMachine;
 use skein_machine::WaitFor;
 use skein_model::VersionId;
 use skein_model::machine::MachineState;
 
-use super::target::TargetMachine;
 use super::verbs::parse_duration;
-use crate::ApiState;
 use crate::body::{Params, ok};
 use crate::error::ApiError;
 
@@ -46,13 +44,9 @@ fn parse(params: &Params) -> Result<(WaitFor, Duration), ApiError> {
     Ok((condition, timeout))
 }
 
-pub(super) async fn wait(
-    State(state): State<ApiState>,
-    target: TargetMachine,
-    params: Params,
-) -> Result<Response, ApiError> {
+pub(super) async fn wait(target: LocalMachine, params: Params) -> Result<Response, ApiError> {
     let (condition, timeout) = parse(&params)?;
-    let machine = state.node().machines.wait(target.id, condition, timeout).await?;
+    let machine = target.wait(condition, timeout).await?;
     let event_id = machine.events.first().map(|event| event.id.clone()).unwrap_or_default();
     Ok(ok(&WaitResponse { ok: true, state: machine.state, version: machine.instance_id, event_id }))
 }

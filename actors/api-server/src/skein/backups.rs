@@ -10,11 +10,11 @@ use skein_model::NodeNumber;
 use skein_model::facts::Command;
 
 use super::nodes::number_of;
+use crate::ApiState;
 use crate::body::complete::ok;
 use crate::body::{JsonBody, ok_true};
 use crate::error::ApiError;
 use crate::forward::{WRITE_TIMEOUT, unless_here};
-use crate::{ApiState, volumes::run_to_completion};
 
 /// The node that uses a store, or by default the store of the plan; `None` if any node can.
 fn node_for(state: &ApiState, store: Option<&BackupStore>) -> Result<Option<NodeNumber>, ApiError> {
@@ -68,7 +68,7 @@ pub(super) async fn create(State(state): State<ApiState>, parts: Parts) -> Resul
         return Ok(response);
     }
     let backups = state.node().backups.clone();
-    Ok(ok(&run_to_completion(&state, async move { backups.create().await }).await??))
+    Ok(ok(&state.control().run_to_completion(async move { backups.create().await }).await??))
 }
 
 pub(super) async fn restore(
@@ -84,7 +84,7 @@ pub(super) async fn restore(
         return Ok(response);
     }
     let backups = state.node().backups.clone();
-    Ok(ok(&run_to_completion(&state, async move { backups.restore(request).await }).await??))
+    Ok(ok(&state.control().run_to_completion(async move { backups.restore(request).await }).await??))
 }
 
 pub(super) async fn verify(

@@ -9,6 +9,7 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use skein_api_types::egress::{AllocateEgress, CheckEgress, EgressCheckJson, EgressJson};
 use skein_clock as clock;
+use skein_control::machines::LocalMachine;
 use skein_dns::{DnsClient, QueryResult, QueryType};
 use skein_model::facts::{AddressPair, App, Command, EgressPair, Facts, Outcome};
 use skein_model::isolation::Isolation;
@@ -25,9 +26,7 @@ use crate::auth::Caller;
 use crate::body::complete::{json, ok};
 use crate::body::{JsonBody, no_content};
 use crate::error::ApiError;
-use crate::machines::TargetMachine;
 use crate::shares::Share;
-use crate::silence::machine_not_in_cluster_view;
 
 /// How long a node may take to say which addresses it offers.
 const OFFER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -84,7 +83,7 @@ pub(super) async fn allocate(
         (None, Some(machine)) => {
             let cluster_view = state.node().reader.load();
             let found = cluster_view.machine(machine).filter(|machine| machine.record.app == app);
-            let found = found.ok_or_else(|| machine_not_in_cluster_view(&state))?;
+            let found = found.ok_or_else(|| state.control().machine_not_in_cluster_view())?;
             (found.region, Some((machine, found.node)))
         }
     };
@@ -200,20 +199,20 @@ pub(super) async fn promote(
 /// Connects from a Machine of this node to another host, by IPv6 and IPv4 if its name has both addresses.
 pub(super) async fn check(
     State(state): State<ApiState>,
-    target: TargetMachine,
+    target: LocalMachine,
     JsonBody(CheckEgress { to }): JsonBody<CheckEgress>,
 ) -> Result<Response, ApiError> {
     let (host, port) = host_and_port(&to).map_err(|error| ApiError::bad_request(error.to_string()))?;
     let addresses = resolve(&state, &target, host).await?;
     let facts = state.facts();
     if addresses.iter().any(|ip| is_inside(&facts, state.node().number, *ip)) {
-        return Err(ApiError::unprocessable(describe_inside(&facts, target.id, &to)));
+        return Err(ApiError::unprocessable(describe_inside(&facts, target.id(), &to)));
     }
     let first = |is_wanted: fn(&IpAddr) -> bool| addresses.iter().copied().find(is_wanted);
     let mut results = Vec::new();
     for ip in [first(IpAddr::is_ipv6), first(IpAddr::is_ipv4)].into_iter().flatten() {
         let to = SocketAddr::new(ip, port);
-        let result = connect(&state, target.id, to).await;
+        let result = connect(&state, target.id(), to).await;
         results.push(EgressCheckJson {
             to,
             source: result.as_ref().ok().copied(),
@@ -260,11 +259,11 @@ fn host_and_port(to: &str) -> Result<(&str, u16), InvalidDestination> {
 }
 
 /// The addresses of a host as the Machine sees them.
-async fn resolve(state: &ApiState, machine: &TargetMachine, host: &str) -> Result<Vec<IpAddr>, ApiError> {
+async fn resolve(state: &ApiState, machine: &LocalMachine, host: &str) -> Result<Vec<IpAddr>, ApiError> {
     if let Ok(ip) = host.parse::<IpAddr>() {
         return Ok(vec![ip.to_canonical()]);
     }
-    let private_ip = machine.machine(state)?.private_ip.parse::<Ipv6Addr>().ok();
+    let private_ip = machine.get()?.private_ip.parse::<Ipv6Addr>().ok();
     let client = private_ip.and_then(PrivateAddress::of).ok_or_else(|| ApiError::not_found("machine"))?;
     let mut addresses = Vec::new();
     let mut codes = BTreeSet::new();

@@ -7,6 +7,7 @@ use axum::http::HeaderMap;
 use axum::response::Response;
 use bytes::Bytes;
 use skein_api_types::{EndpointJson, EndpointRequest};
+use skein_control::ControlError;
 use skein_model::cluster_view::{AppView, ClusterView, MachineView};
 use skein_model::edges::{self, Edge, Unready};
 use skein_model::facts::{AddressKind, App, Facts};
@@ -21,7 +22,7 @@ use crate::body::JsonBody;
 use crate::body::complete::ok;
 use crate::error::ApiError;
 use crate::forward::Forwarded;
-use crate::{ApiState, forward, silence};
+use crate::{ApiState, forward};
 
 pub(super) async fn endpoints(
     State(state): State<ApiState>,
@@ -243,8 +244,8 @@ async fn remote_endpoints(
     request: &EndpointRequest,
 ) -> Result<Vec<EndpointJson>, ApiError> {
     let body = serde_json::to_vec(request).map_err(|error| ApiError::internal(error.to_string()))?;
-    let call = forward::call(state, headers, "POST", "/skein/v1/endpoints", Bytes::from(body));
-    forward::parse_json(&forward::ask(state, node, call, forward::READ_TIMEOUT).await?)
+    let call = state.control().api_call(headers, "POST", "/skein/v1/endpoints", Bytes::from(body));
+    forward::ask_for_json(state, node, call, forward::READ_TIMEOUT).await
 }
 
 /// The nodes that the request selects, by number.
@@ -254,7 +255,7 @@ fn nodes(state: &ApiState, request: &EndpointRequest) -> Result<Vec<(NodeNumber,
     if let Some(name) = &request.node {
         let found = cluster_view.nodes.values().find(|node| node.record.name == *name);
         let names = || cluster_view.nodes.values().map(|node| &node.record.name);
-        let found = found.ok_or_else(|| silence::no_node(name.as_str(), names()))?;
+        let found = found.ok_or_else(|| ControlError::unknown_node(name.as_str(), names()))?;
         return Ok(with_name(found.record.number).into_iter().collect());
     }
     if let Some(from) = &request.from {

@@ -5,11 +5,12 @@ use std::time::Duration;
 
 use axum::body::Body;
 use axum::extract::State;
-use axum::http::{HeaderMap, HeaderValue, Uri, header};
+use axum::http::{HeaderValue, Uri, header};
 use axum::response::Response;
 use bytes::Bytes;
 use http_body_util::channel::Channel;
 use skein_api_types::activity::{RequestFilter, RequestSummary, Scope, View};
+use skein_control::Call;
 use skein_model::facts;
 
 use super::explain::can_see_record;
@@ -18,7 +19,6 @@ use crate::auth::Caller;
 use crate::body::Params;
 use crate::body::complete::ok;
 use crate::error::ApiError;
-use crate::forward::Forwarded;
 use crate::{ApiState, forward};
 
 /// A client that takes no data for this time is disconnected. Otherwise the activity would be collected without a
@@ -67,19 +67,17 @@ pub(super) async fn events(
 /// `status` (`404`, `5xx` or `none`), `code`, `min_ms` and `notable` select requests, and `limit` bounds their number.
 pub(super) async fn requests(
     State(state): State<ApiState>,
-    caller: Caller,
-    Forwarded(forwarded): Forwarded,
     uri: Uri,
     params: Params,
-    headers: HeaderMap,
+    call: Call,
 ) -> Result<Response, ApiError> {
     let filter = filter(&params)?;
     let limit = number(&params, "limit")?.unwrap_or(u64::MAX);
     let limit = usize::try_from(limit).unwrap_or(usize::MAX).min(MAX_REQUESTS);
     let node = state.node();
-    let is_selected = |record: &_| can_see_record(&caller, record) && filter.matches(record);
+    let is_selected = |record: &_| can_see_record(&call.caller, record) && filter.matches(record);
     let mut found = node.edge.requests(limit, is_selected);
-    if !forwarded {
+    if !call.is_forwarded() {
         let target = forward::target(&uri);
         let cluster_view = node.reader.load();
         let others = cluster_view.nodes.iter().filter(|(number, other)| {
@@ -87,7 +85,7 @@ pub(super) async fn requests(
             other.alive && is_selected && **number != node.number
         });
         let others = others.map(|(number, _)| *number);
-        let answers = forward::ask_all::<Vec<RequestSummary>>(&state, others, &headers, &target).await;
+        let answers = state.control().ask_all::<Vec<RequestSummary>>(others, &call, &target).await;
         found.extend(answers.into_values().flatten());
         found.sort_by_key(|request| std::cmp::Reverse(request.id));
         found.truncate(limit);

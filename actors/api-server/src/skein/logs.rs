@@ -3,18 +3,17 @@
 use std::collections::BTreeMap;
 
 use axum::extract::State;
-use axum::http::{HeaderMap, Uri};
+use axum::http::Uri;
 use axum::response::Response;
 use skein_api_types::LogLineJson;
 use skein_clock as clock;
+use skein_control::Call;
 use skein_model::{AppId, MachineId, RegionCode};
 use skein_node::NodeHandle;
 
-use crate::auth::Caller;
 use crate::body::Params;
 use crate::body::complete::ok;
 use crate::error::ApiError;
-use crate::forward::Forwarded;
 use crate::{ApiState, forward};
 
 /// The maximum number of bytes of log lines in a node's response. The newest lines are kept.
@@ -25,14 +24,12 @@ const MAX_RESPONSE_BYTES: usize = 4 << 20;
 /// and checks of Machines, and the proxy's errors.
 pub(super) async fn logs(
     State(state): State<ApiState>,
-    caller: Caller,
-    Forwarded(forwarded): Forwarded,
     uri: Uri,
     params: Params,
-    headers: HeaderMap,
+    call: Call,
 ) -> Result<Response, ApiError> {
     let name = params.get("app").ok_or_else(|| ApiError::bad_request("app is needed"))?;
-    let app = caller.accessible_app(&state.facts(), name)?.id;
+    let app = call.caller.accessible_app(&state.facts(), name)?.id;
     let machine: Option<MachineId> =
         params.get("machine").map(str::parse).transpose().map_err(bad_request)?;
     let region: Option<RegionCode> = params.get("region").map(str::parse).transpose().map_err(bad_request)?;
@@ -51,13 +48,13 @@ pub(super) async fn logs(
         Vec::new()
     };
     lines.retain(|line| machine.is_none() || line.instance == machine);
-    if !forwarded {
+    if !call.is_forwarded() {
         let target = forward::target(&uri);
         let cluster_view = node.reader.load();
         let others =
             cluster_view.nodes.iter().filter(|(number, other)| other.alive && **number != node.number);
         let others = others.map(|(number, _)| *number);
-        let remote: BTreeMap<_, Vec<LogLineJson>> = forward::ask_all(&state, others, &headers, &target).await;
+        let remote: BTreeMap<_, Vec<LogLineJson>> = state.control().ask_all(others, &call, &target).await;
         lines.extend(remote.into_values().flatten());
     }
     // Lines of one node keep their order, even within a millisecond.

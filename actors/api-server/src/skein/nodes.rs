@@ -9,6 +9,8 @@ use bytes::Bytes;
 use serde::de::IgnoredAny;
 use skein_api_types::actors::ActorTreeJson;
 use skein_clock as clock;
+use skein_control::ControlError;
+use skein_control::forward::Location;
 use skein_events::EventKind;
 use skein_model::NodeNumber;
 use skein_model::facts::Command;
@@ -19,7 +21,7 @@ use crate::body::complete::ok;
 use crate::body::ok_true;
 use crate::error::ApiError;
 use crate::forward::Forwarded;
-use crate::{ApiState, forward, silence};
+use crate::{ApiState, forward};
 
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
 /// The timeout for the other nodes to learn that a node drains or is removed.
@@ -28,7 +30,7 @@ const BARRIER_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) fn number_of(state: &ApiState, name: &str) -> Result<NodeNumber, ApiError> {
     let facts = state.facts();
     let found = facts.nodes().find(|node| node.name.as_str() == name).map(|node| node.number);
-    found.ok_or_else(|| silence::no_node(name, facts.nodes().map(|node| &node.name)))
+    found.ok_or_else(|| ControlError::unknown_node(name, facts.nodes().map(|node| &node.name)).into())
 }
 
 /// Forwards the call to the node `name`, with the caller's credentials. Returns `None` if `name` is this
@@ -39,13 +41,11 @@ async fn forward_to_node(state: &ApiState, name: &str, parts: &Parts) -> Result<
 
 /// As [`forward_to_node`], but returns the other node's answer as it was received.
 async fn ask_node(state: &ApiState, name: &str, parts: &Parts) -> Result<Option<ApiAnswer>, ApiError> {
-    let to = number_of(state, name)?;
-    if to == state.node().number {
-        return Ok(None);
-    }
+    let Location::Remote(peer) = state.control().locate(number_of(state, name)?) else { return Ok(None) };
     let timeout = if parts.method.is_safe() { forward::READ_TIMEOUT } else { forward::WRITE_TIMEOUT };
-    let call = forward::call(state, &parts.headers, parts.method.as_str(), parts.uri.path(), Bytes::new());
-    forward::ask(state, to, call, timeout).await.map(Some)
+    let call =
+        state.control().api_call(&parts.headers, parts.method.as_str(), parts.uri.path(), Bytes::new());
+    Ok(Some(peer.ask(call, timeout).await?))
 }
 
 /// Drains the node. Responds once the other nodes send no more requests to it and it has no requests in flight. The
@@ -116,7 +116,7 @@ pub(super) async fn remove(
              a few seconds"
         )));
     }
-    if alive.is_none() && number != this_node.number && silence::answers(&state, number).await {
+    if alive.is_none() && number != this_node.number && state.control().peer(number).answers().await {
         return Err(ApiError::conflict(format!(
             "{name} is alive, although gossip has not brought news of it to this node; try again in a few seconds, or \
              stop {name} first"

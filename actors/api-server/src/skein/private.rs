@@ -17,7 +17,6 @@ use crate::auth::Caller;
 use crate::body::complete::{json, ok};
 use crate::body::{JsonBody, no_content};
 use crate::error::ApiError;
-use crate::placement::choose_node;
 
 /// Lists the networks of an organization, the oldest first.
 pub(super) async fn networks(
@@ -109,7 +108,7 @@ pub(super) async fn create_peer(
         if ends.any(|end| end.key == key) {
             return Err(ApiError::conflict("a node has that key; each peer needs its own"));
         }
-        choose_node(&cluster_view, &state.node().regions, region.as_deref(), &[state.node().region])?
+        state.control().choose_gateway(region.as_deref())?
     };
     let network = network.unwrap_or_else(NetworkName::default_network);
     let peer = NewPeer { org, network, name, node, key };

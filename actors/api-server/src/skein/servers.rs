@@ -12,12 +12,12 @@ use skein_model::facts::{Command, Facts, OPERATIONS_LEVEL, Scope, Source};
 use skein_node::{OPERATOR_TOKEN_NAME, keys, link_check};
 
 use super::nodes::number_of;
+use crate::ApiState;
 use crate::auth::Caller;
 use crate::body::JsonBody;
 use crate::body::complete::ok;
 use crate::error::ApiError;
 use crate::forward::unless_here;
-use crate::{ApiState, volumes::run_to_completion};
 
 const CHECK_TIMEOUT: Duration = Duration::from_secs(15);
 
@@ -93,33 +93,37 @@ pub(super) async fn settings(State(state): State<ApiState>) -> Result<Response, 
 pub(super) async fn rotate_keys(State(state): State<ApiState>, caller: Caller) -> Result<Response, ApiError> {
     require_level(&state, "a replacement of the keys")?;
     // The client may lose its connection, which must not leave the work half done.
-    run_to_completion(&state.clone(), async move {
-        let node = state.node();
-        let authority = keys::replace(&node.key_keeper())
-            .await
-            .map_err(|error| ApiError::conflict(format!("{error:#}")))?;
-        let mut rotated =
-            RotatedJson { authority: certificate_pem(&authority), ..exposed(&state.facts(), caller) };
-        // From here on the answer has to reach the client, which needs the new CA.
-        let facts = state.facts();
-        let on_disks =
-            facts.tokens().filter(|token| token.scope == Scope::Cluster && token.name == OPERATOR_TOKEN_NAME);
-        for id in on_disks.map(|token| token.id).filter(|id| *id != caller.token) {
-            match state.propose(Command::RevokeToken { id }).await {
-                Ok(_) => rotated.revoked_tokens.push(id.to_string()),
-                Err(error) => {
-                    rotated.notes.push(format!("run `skein tokens revoke {id}`: {}", error.message))
+    state
+        .clone()
+        .control()
+        .run_to_completion(async move {
+            let node = state.node();
+            let authority = keys::replace(&node.key_keeper())
+                .await
+                .map_err(|error| ApiError::conflict(format!("{error:#}")))?;
+            let mut rotated =
+                RotatedJson { authority: certificate_pem(&authority), ..exposed(&state.facts(), caller) };
+            // From here on the answer has to reach the client, which needs the new CA.
+            let facts = state.facts();
+            let on_disks = facts
+                .tokens()
+                .filter(|token| token.scope == Scope::Cluster && token.name == OPERATOR_TOKEN_NAME);
+            for id in on_disks.map(|token| token.id).filter(|id| *id != caller.token) {
+                match state.propose(Command::RevokeToken { id }).await {
+                    Ok(_) => rotated.revoked_tokens.push(id.to_string()),
+                    Err(error) => {
+                        rotated.notes.push(format!("run `skein tokens revoke {id}`: {}", error.message))
+                    }
                 }
             }
-        }
-        if let Err(error) = keys::complete(&node.key_keeper(), &authority).await {
-            rotated
-                .notes
-                .push(format!("secrets get the new key within a minute after all nodes answer: {error:#}"));
-        }
-        Ok(ok(&rotated))
-    })
-    .await?
+            if let Err(error) = keys::complete(&node.key_keeper(), &authority).await {
+                rotated.notes.push(format!(
+                    "secrets get the new key within a minute after all nodes answer: {error:#}"
+                ));
+            }
+            Ok(ok(&rotated))
+        })
+        .await?
 }
 
 /// What every server could read.

@@ -21,7 +21,6 @@ use crate::admission::Grant;
 use crate::auth::Caller;
 use crate::body::Params;
 use crate::error::ApiError;
-use crate::silence::machine_not_in_cluster_view;
 
 /// The client's connection, which becomes available once the response has been sent.
 fn upgrade(request: &mut Request) -> Result<OnUpgrade, ApiError> {
@@ -128,7 +127,7 @@ pub(super) async fn terminal(
     let id: MachineId = machine.parse().map_err(|_| not_found())?;
     let facts = state.facts();
     let cluster_view = state.node().reader.load();
-    let view = cluster_view.machine(id).ok_or_else(|| machine_not_in_cluster_view(&state))?;
+    let view = cluster_view.machine(id).ok_or_else(|| state.control().machine_not_in_cluster_view())?;
     let app = facts.app(view.record.app).ok_or_else(not_found)?;
     caller.accessible_app(&facts, app.name.as_str()).map_err(|_| not_found())?;
     let connection = upgrade(&mut request)?;

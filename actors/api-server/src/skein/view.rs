@@ -191,7 +191,7 @@ pub(super) async fn machines(
 /// `gossip_only`, the cluster store is left out.
 pub(super) async fn barrier(State(state): State<ApiState>, params: Params) -> Result<Response, ApiError> {
     let passed = match params.flag("gossip_only") {
-        true => state.node().gossip_barrier(BARRIER_TIMEOUT).await,
+        true => state.node().convergence().gossip_barrier(BARRIER_TIMEOUT).await,
         false => state.node().convergence().barrier(BARRIER_TIMEOUT).await,
     };
     passed.map_err(|error| ApiError::too_late(format!("{error:#}")))?;

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use axum::extract::{Path, State};
 use axum::response::Response;
 use skein_api_types::volumes::VolumeJson;
+use skein_control::volumes::{state_name, volume_json};
 use skein_model::facts::{Facts, Volume};
 use skein_model::region::Regions;
 use skein_model::{OrgId, OrgSlug, RegionCode};
 
-use super::lookup::{state_name, volume_json};
 use crate::ApiState;
 use crate::auth::Caller;
 use crate::body::{Params, ok};

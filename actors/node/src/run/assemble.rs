@@ -9,6 +9,7 @@ use skein_backups::{Backups, BackupsConfig};
 use skein_cluster::gossip::Membership as _;
 use skein_cluster::publish::PublishStatus;
 use skein_cluster::{ClusterViewPublisher, ClusterViewReader, configs, publish};
+use skein_control::{Control, NodeParts};
 use skein_dns::DnsServer;
 use skein_machine::autostop::{AutostopConfig, DemandReceiver};
 use skein_model::build::Build;
@@ -123,7 +124,26 @@ pub(super) async fn assemble(
         machines: machines.clone(),
         images: images.clone(),
     });
+    let app_ports = config.public_bind.map(|_| config.app_ports.clone());
+    let control = Control::new(NodeParts {
+        name: name.clone(),
+        number,
+        region: *region,
+        regions: Arc::clone(regions),
+        isolation,
+        app_ports: app_ports.clone(),
+        identity: Arc::clone(identity),
+        reader: reader.clone(),
+        cluster_store: cluster_store.clone(),
+        backhaul: backhaul.clone(),
+        gossip: gossip.clone(),
+        record: record.clone(),
+        machines: machines.clone(),
+        images: images.clone(),
+        backups: backups.clone(),
+    });
     let node = NodeHandle {
+        control,
         config: Arc::new(NodeConfig { data_dir: data_dir.clone(), ..config.clone() }),
         data_dir: Arc::clone(&prepared.anchor),
         backups,
@@ -141,7 +161,7 @@ pub(super) async fn assemble(
         publish_status,
         edge: edge.clone(),
         edges: crate::EdgeState::default(),
-        app_ports: config.public_bind.map(|_| config.app_ports.clone()),
+        app_ports,
         dns,
         packet_router: private.router.clone(),
         egress: outside.egress.clone(),

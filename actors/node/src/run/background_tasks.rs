@@ -5,7 +5,9 @@ use std::sync::Arc;
 
 use ractor::ActorRef;
 use skein_cluster::configs::{self, ConfigCounters};
+use skein_control::NodeHost;
 use skein_model::key::NodeRecord;
+use skein_releases::{controller, driver};
 use skein_supervise::SupervisorMessage;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -135,6 +137,28 @@ pub(super) async fn start(
     })
     .await?;
     Ok(())
+}
+
+/// Starts the driver of releases and the controller of this node's Machines.
+pub(super) async fn start_releases(
+    root: &ActorRef<SupervisorMessage>,
+    node: &NodeHandle,
+) -> anyhow::Result<()> {
+    let host = NodeHost::new(&node.control);
+    let driving = host.clone();
+    supervised_task::add(root, "releases", move |cancel| {
+        until_cancelled(driver::run(driving.clone()), cancel)
+    })
+    .await?;
+    supervised_task::add(root, "controller", move |cancel| {
+        until_cancelled(controller::run(host.clone()), cancel)
+    })
+    .await?;
+    Ok(())
+}
+
+async fn until_cancelled(task: impl Future<Output = ()>, cancel: CancellationToken) {
+    cancel.run_until_cancelled(Box::pin(task)).await;
 }
 
 async fn sweep_connections(cancel: CancellationToken) {

@@ -141,6 +141,7 @@ pub(super) async fn serve(
         crate::operator_token::run(token_cluster_store.clone(), dir.clone(), cancel)
     })
     .await?;
+    background_tasks::start_releases(root, &node).await?;
     for (name, task) in api_tasks {
         supervised_task::add(root, name, move |cancel| {
             let task = task();

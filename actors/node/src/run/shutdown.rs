@@ -15,7 +15,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use super::restart::{CLOSE_TIMEOUT, Handover};
 use crate::config::NodeConfig;
 use crate::handle::NodeHandle;
-use crate::{local_tasks, own_address};
+use crate::own_address;
 
 /// How long each component may take to stop.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -210,7 +210,7 @@ pub(super) async fn stop(
     }
     if cause == ShutdownCause::Removed {
         node.machines.stop_all(Machines::LONGEST_STOP).await;
-        local_tasks::destroy_everything(&node.machines, STOP_TIMEOUT).await;
+        skein_control::destroy_everything(&node.machines, STOP_TIMEOUT).await;
     }
     node.edge.shutdown(close_timeout).await;
     // Otherwise the Machines keep running, and a node that restarts within the grace period takes them over.

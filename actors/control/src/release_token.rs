@@ -7,7 +7,7 @@ use skein_model::facts::{Facts, ReleaseStatus};
 use skein_model::{AppId, NodeNumber};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct ReleaseToken {
+pub struct ReleaseToken {
     pub(crate) app: AppId,
     /// The app's latest release; 0 if it has none.
     pub(crate) number: u32,
@@ -25,7 +25,7 @@ impl ReleaseToken {
         format!("skr_{payload}_{}", HEXLOWER.encode(hmac::sign(&key(data_key), payload.as_bytes()).as_ref()))
     }
 
-    pub(crate) fn verify(data_key: &DataKey, text: &str) -> Option<Self> {
+    pub fn verify(data_key: &DataKey, text: &str) -> Option<Self> {
         let (payload, tag) = text.strip_prefix("skr_")?.rsplit_once('_')?;
         hmac::verify(&key(data_key), payload.as_bytes(), &HEXLOWER.decode(tag.as_bytes()).ok()?).ok()?;
         let [app, number, node, is_operator] = payload.split('_').collect::<Vec<_>>().try_into().ok()?;

@@ -16,7 +16,7 @@ use skein_storage::cluster_store::ClusterStore;
 /// The least time between two counts of the age of snapshots.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10 * 60);
 
-pub struct LocalTasks {
+pub(crate) struct LocalTasks {
     machines: Machines,
     cluster_store: ClusterStore,
     /// When the age of the snapshots was last counted.
@@ -24,11 +24,11 @@ pub struct LocalTasks {
 }
 
 impl LocalTasks {
-    pub fn new(machines: Machines, cluster_store: ClusterStore) -> Self {
+    pub(crate) fn new(machines: Machines, cluster_store: ClusterStore) -> Self {
         Self { machines, cluster_store, counted_at: Mutex::new(clock::now()) }
     }
 
-    pub fn perform(&self, local_task: LocalTask) -> BoxFuture<'_, Result<(), MachineError>> {
+    pub(crate) fn perform(&self, local_task: LocalTask) -> BoxFuture<'_, Result<(), MachineError>> {
         Box::pin(async move {
             match local_task {
                 LocalTask::Deferred(deferred) => self.settle(&deferred).await,
@@ -142,7 +142,7 @@ impl LocalTasks {
 }
 
 /// Destroys all Machines of a node that the cluster has removed. Then waits until they are gone, at most `timeout`.
-pub(crate) async fn destroy_everything(machines: &Machines, timeout: Duration) {
+pub async fn destroy_everything(machines: &Machines, timeout: Duration) {
     let mut records = machines.records();
     let all: Vec<MachineId> = records.borrow().keys().copied().collect();
     for id in all {

@@ -6,20 +6,18 @@ use skein_api_types::machines::UNREACHABLE;
 use skein_api_types::volumes::VolumeJson;
 use skein_clock as clock;
 use skein_model::cluster_view::ClusterView;
-use skein_model::facts::{Facts, Volume};
+use skein_model::facts::{App, Facts, Volume};
 use skein_model::machine::{MachineConfig, MachineState};
 use skein_model::{AppId, MachineId, VolumeId};
 
-use crate::auth::Caller;
-use crate::error::ApiError;
+use crate::error::ControlError;
 
 /// The `fstype` of all volumes.
-pub(super) const DIRECTORY: &str = "folder";
+pub const DIRECTORY: &str = "folder";
 
-pub(super) fn find(facts: &Facts, caller: Caller, app: &str, volume: &str) -> Result<Arc<Volume>, ApiError> {
-    let app = caller.accessible_app(facts, app)?.id;
+pub(super) fn find(facts: &Facts, app: &App, volume: &str) -> Result<Arc<Volume>, ControlError> {
     let found = volume.parse().ok().and_then(|id| facts.volume(&id));
-    found.filter(|volume| volume.app == app).cloned().ok_or_else(|| ApiError::not_found("volume"))
+    found.filter(|volume| volume.app == app.id).cloned().ok_or(ControlError::NotFound("volume"))
 }
 
 /// The Machine that mounts a volume, as far as gossip has told. Only the node of the volume knows for certain.
@@ -37,11 +35,11 @@ pub(super) fn attached_machine(
     using.next().map(|machine| machine.record.id)
 }
 
-pub(super) fn state_name(volume: &Volume) -> &'static str {
+pub fn state_name(volume: &Volume) -> &'static str {
     if volume.is_destroyed { "destroyed" } else { "created" }
 }
 
-pub(super) fn volume_json(facts: &Facts, cluster_view: &ClusterView, volume: &Volume) -> VolumeJson {
+pub fn volume_json(facts: &Facts, cluster_view: &ClusterView, volume: &Volume) -> VolumeJson {
     let node = facts.node(volume.node);
     let is_alive = cluster_view.nodes.get(&volume.node).is_some_and(|node| node.alive);
     let machine = attached_machine(cluster_view, volume.app, &volume.id);

@@ -13,7 +13,7 @@ const MAX_TTL: u64 = 24 * 3600;
 
 /// A lease, in the form that the API returns.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub(crate) struct Lease {
+pub struct Lease {
     /// The secret that permits changes to the Machine.
     pub(crate) nonce: String,
     /// The end of the lease in seconds since 1970, by the node's wall clock when the lease was taken or extended.
@@ -31,7 +31,7 @@ pub(crate) struct Lease {
 
 /// Why a lease call or a change was refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum LeaseError {
+pub enum LeaseError {
     /// Another caller holds the lease. A retry can succeed after its end.
     #[error("lease currently held by another caller, expires at {0} (seconds since 1970)")]
     Held(u64),

@@ -17,7 +17,7 @@ const SERVER_PORTS: [u16; 17] =
 pub struct AppPorts(Option<Vec<PortRange>>);
 
 impl AppPorts {
-    pub(super) fn is_default(&self) -> bool {
+    pub fn is_default(&self) -> bool {
         self.0.is_none()
     }
 
@@ -62,12 +62,15 @@ impl From<PortRange> for String {
 
 #[cfg(test)]
 mod tests {
-    use super::super::tests::load;
     use super::*;
 
-    fn ports(line: &str) -> Result<AppPorts, String> {
-        let config = load(&format!("region = \"iad\"\ndata_dir = \"/d\"\n{line}\n"));
-        config.map(|config| config.app_ports).map_err(|error| format!("{error:#}"))
+    fn ports(line: &str) -> Result<AppPorts, toml::de::Error> {
+        #[derive(Deserialize)]
+        struct File {
+            #[serde(default)]
+            app_ports: AppPorts,
+        }
+        toml::from_str(line).map(|file: File| file.app_ports)
     }
 
     #[test]
@@ -91,7 +94,7 @@ mod tests {
     fn wrong_port_is_refused_with_an_example() {
         for wrong in ["0", "65536", "-1", "\"9-8\"", "\"ssh\"", "\"1-\"", "true"] {
             let error = ports(&format!("app_ports = [{wrong}]")).unwrap_err();
-            assert!(error.contains("is neither a port"), "{wrong}: {error}");
+            assert!(error.to_string().contains("is neither a port"), "{wrong}: {error}");
         }
     }
 }

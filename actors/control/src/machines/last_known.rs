@@ -1,7 +1,5 @@
-//! The Machine that a call is about: one of this node, or the last known state of one whose node does not answer.
+//! The last known state of a Machine whose node does not answer.
 
-use axum::extract::FromRequestParts;
-use axum::http::request::Parts;
 use skein_api_types::machines::UNREACHABLE;
 use skein_clock as clock;
 use skein_model::cluster_view::{MachineView, NodeView};
@@ -10,37 +8,13 @@ use skein_model::machine::MachineJson;
 use skein_model::{MachineId, sixpn};
 use skein_releases::remembered_machines;
 
-use crate::ApiState;
-use crate::auth::Caller;
-use crate::error::ApiError;
+use crate::control::Control;
 
-/// The Machine that a call is about. It is on this node.
-#[derive(Debug, Clone)]
-pub(crate) struct TargetMachine {
-    pub(crate) id: MachineId,
-    pub(crate) caller: Caller,
-}
-
-impl TargetMachine {
-    pub(crate) fn machine(&self, state: &ApiState) -> Result<MachineJson, ApiError> {
-        Ok(state.node().machines.get(self.id)?)
-    }
-}
-
-impl<S: Sync> FromRequestParts<S> for TargetMachine {
-    type Rejection = ApiError;
-    async fn from_request_parts(parts: &mut Parts, _state: &S) -> Result<Self, ApiError> {
-        let owned = parts.extensions.get::<Self>().cloned();
-        owned.ok_or_else(|| ApiError::internal("the call did not pass the search for its Machine"))
-    }
-}
-
-/// The last known state of a Machine whose node does not answer.
-pub(super) fn last_known_machine(state: &ApiState, app: &App, id: MachineId) -> Option<MachineJson> {
-    let cluster_view = state.node().reader.load();
+pub(super) fn last_known_machine(control: &Control, app: &App, id: MachineId) -> Option<MachineJson> {
+    let cluster_view = control.node().reader.load();
     match cluster_view.machine(id).filter(|machine| machine.record.app == app.id) {
         Some(machine) => Some(from_cluster_view(app, machine, cluster_view.nodes.get(&machine.node)?)),
-        None => remembered_machines(&state.facts(), app.id)
+        None => remembered_machines(&control.facts(), app.id)
             .into_iter()
             .map(|(_, machine)| machine)
             .find(|machine| machine.id == id),

@@ -9,27 +9,28 @@ use skein_model::facts::{Command, Facts};
 use skein_model::machine::MachineJson;
 use skein_model::record::MachineRecord;
 use skein_model::{AppId, MachineId, NodeName, NodeNumber, VolumeId};
-use skein_node::LocalTasks;
 use skein_releases::fleet::{FleetError, Host, LocalStatus, LocalTask};
 use tokio::sync::watch;
 
 use super::fleet::NodeFleet;
-use crate::ApiState;
-use crate::error::ApiError;
+use crate::control::Control;
+use crate::error::ControlError;
+use crate::local_tasks::LocalTasks;
 
 /// Nodes ask the cluster store's leader every 3 s, and take longer than this to call a node dead.
 const CONNECTED_WITHIN: Duration = Duration::from_millis(3_200);
 
 #[derive(Clone)]
-pub(super) struct NodeHost {
-    state: ApiState,
+pub struct NodeHost {
+    control: Control,
     local_tasks: Arc<LocalTasks>,
 }
 
 impl NodeHost {
-    pub(super) fn new(state: &ApiState) -> Self {
-        let local_tasks = LocalTasks::new(state.node().machines.clone(), state.node().cluster_store.clone());
-        Self { state: state.clone(), local_tasks: Arc::new(local_tasks) }
+    pub fn new(control: &Control) -> Self {
+        let local_tasks =
+            LocalTasks::new(control.node().machines.clone(), control.node().cluster_store.clone());
+        Self { control: control.clone(), local_tasks: Arc::new(local_tasks) }
     }
 }
 
@@ -38,39 +39,39 @@ impl Host for NodeHost {
     type MachineChange = OrdMap<MachineId, MachineRecord>;
 
     fn number(&self) -> NodeNumber {
-        self.state.node().number
+        self.control.node().number
     }
 
     fn facts(&self) -> watch::Receiver<(u64, Arc<Facts>)> {
-        self.state.node().cluster_store.watch()
+        self.control.node().cluster_store.watch()
     }
 
     fn local_status(&self) -> LocalStatus {
-        let cluster_store = &self.state.node().cluster_store;
+        let cluster_store = &self.control.node().cluster_store;
         LocalStatus {
             now_ms: clock::unix_ms(),
-            cluster_view: self.state.node().reader.load(),
+            cluster_view: self.control.node().reader.load(),
             is_leader: cluster_store.status().leader == Some(self.number()),
             trusts_cluster_store: cluster_store.outdated().is_none(),
-            held: self.state.node().machines.held(),
+            held: self.control.node().machines.held(),
             is_connected: cluster_store.current_ago().is_some_and(|ago| ago < CONNECTED_WITHIN),
         }
     }
 
     fn is_alive(&self, node: NodeNumber) -> bool {
-        self.state.node().reader.load().nodes.get(&node).is_some_and(|view| view.alive)
+        self.control.node().reader.load().nodes.get(&node).is_some_and(|view| view.alive)
     }
 
     fn own_machines(&self) -> Vec<(AppId, MachineJson)> {
         let records = self.machine_changes().borrow().clone();
         records
             .values()
-            .filter_map(|record| Some((record.app, self.state.node().machines.get(record.id).ok()?)))
+            .filter_map(|record| Some((record.app, self.control.node().machines.get(record.id).ok()?)))
             .collect()
     }
 
     fn machine_changes(&self) -> watch::Receiver<Self::MachineChange> {
-        self.state.node().machines.records()
+        self.control.node().machines.records()
     }
 
     fn next_tick(&self, period: Duration) -> tokio::time::Sleep {
@@ -78,15 +79,15 @@ impl Host for NodeHost {
     }
 
     fn fleet(&self, app: AppId, release: u32) -> NodeFleet {
-        NodeFleet::of_release(&self.state, app, release)
+        NodeFleet::of_release(&self.control, app, release)
     }
 
     async fn propose(&self, command: Command) -> Result<(), FleetError> {
-        Ok(self.state.propose(command).await.map(drop)?)
+        Ok(self.control.propose(command).await?)
     }
 
     async fn catch_up(&self) -> Result<(), FleetError> {
-        Ok(self.state.node().cluster_store.catch_up().await.map_err(ApiError::from)?)
+        Ok(self.control.node().cluster_store.catch_up().await.map_err(ControlError::from)?)
     }
 
     async fn copy_volume(
@@ -100,15 +101,15 @@ impl Host for NodeHost {
     }
 
     async fn send_ahead(&self, from: &VolumeId, to: &VolumeId, node: &NodeName) -> Result<(), FleetError> {
-        let node = self.state.facts().node_named(node).ok_or_else(|| ApiError::not_found("node"))?.number;
-        Ok(self.state.node().backups.send_ahead(from, to, node).await.map_err(ApiError::from)?)
+        let node = self.control.number_of(node)?;
+        Ok(self.control.node().backups.send_ahead(from, to, node).await.map_err(ControlError::from)?)
     }
 
     fn lift_hold(&self, machine: MachineId) {
-        self.state.node().machines.lift_hold(machine);
+        self.control.node().machines.lift_hold(machine);
     }
 
     async fn perform(&self, local_task: LocalTask) -> Result<(), FleetError> {
-        Ok(self.local_tasks.perform(local_task).await.map_err(ApiError::from)?)
+        Ok(self.local_tasks.perform(local_task).await.map_err(ControlError::from)?)
     }
 }
