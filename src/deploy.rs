@@ -238,7 +238,7 @@ async fn plan_and_deploy(client: &Client, deploy: Deploy) -> anyhow::Result<Outc
         (None, deploy_unrecorded(fleet, Preview::of(change(&contents)?, &inventory)?.target).await?)
     };
     if !deploy.rollout.detach {
-        client.barrier().await?;
+        client.barrier_for(&app).await?;
         crate::certs::await_own(client, &app).await?;
     }
     if is_local(&status.base_domain) {

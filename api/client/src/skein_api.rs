@@ -49,6 +49,11 @@ impl Client {
         self.send(Method::POST, "/skein/v1/barrier?gossip_only", EMPTY).done()
     }
 
+    /// As [`Self::barrier`], for changes of one app. It does not wait for a slow node without Machines of the app.
+    pub fn barrier_for(&self, app: &AppName) -> Call<()> {
+        self.send(Method::POST, &path!("/skein/v1/barrier?app={}", app), EMPTY).done()
+    }
+
     /// Succeeds if the node should get clients. The status is 503 otherwise.
     pub fn ready(&self) -> Call<()> {
         self.send(Method::GET, "/ready", EMPTY).done()

@@ -188,11 +188,19 @@ pub(super) async fn machines(
 }
 
 /// Responds once every live node has seen everything that any of them knew when the call began. With the parameter
-/// `gossip_only`, the cluster store is left out.
-pub(super) async fn barrier(State(state): State<ApiState>, params: Params) -> Result<Response, ApiError> {
-    let passed = match params.flag("gossip_only") {
-        true => state.node().convergence().gossip_barrier(BARRIER_TIMEOUT).await,
-        false => state.node().convergence().barrier(BARRIER_TIMEOUT).await,
+/// `gossip_only`, the cluster store is left out. With `app`, slow nodes without Machines of that app are.
+pub(super) async fn barrier(
+    State(state): State<ApiState>,
+    caller: Caller,
+    params: Params,
+) -> Result<Response, ApiError> {
+    let passed = if let Some(app) = params.get("app") {
+        let app = caller.accessible_app(&state.facts(), app)?.id;
+        state.control().barrier_for(app, BARRIER_TIMEOUT).await
+    } else if params.flag("gossip_only") {
+        state.node().convergence().gossip_barrier(BARRIER_TIMEOUT).await
+    } else {
+        state.node().convergence().barrier(BARRIER_TIMEOUT).await
     };
     passed.map_err(|error| ApiError::too_late(format!("{error:#}")))?;
     Ok(ok_true())
