@@ -11,8 +11,9 @@ use skein_model::machine::{Init, PROCESS_GROUP_KEY};
 
 use crate::app_arg::{AppArg, pair};
 use crate::ctx::Ctx;
-use crate::deploy::{one_off_config, wait_until_started};
+use crate::deploy::one_off_config;
 use crate::signals::Signals;
+use crate::start::wait_until_started;
 use crate::{config, out, releases, ssh};
 
 /// The Machine ends by itself after this many seconds, in case this command is killed.

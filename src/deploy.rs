@@ -14,16 +14,13 @@ mod preview;
 mod project;
 mod release;
 mod sources;
-mod start;
-
-use std::collections::BTreeMap;
 
 use anyhow::{Context as _, bail};
 use serde::Serialize;
 use skein_api_client::{CallError, Client, MachineList, name_app};
 use skein_api_types::NodeJson;
 use skein_api_types::ips::{AllocateIp, IpJson, PRIVATE};
-use skein_api_types::releases::{Change, Deployment, Options, Strategy, Target};
+use skein_api_types::releases::{Change, Deployment, Options, Strategy};
 use skein_clock as clock;
 use skein_model::machine::{DEPLOYMENT_KEY, MachineJson};
 use skein_model::region::Regions;
@@ -40,14 +37,13 @@ use self::plan::{addresses_to_allocate, check_addresses};
 use self::preview::Preview;
 pub(crate) use self::release::one_off_config;
 use self::sources::Sources;
-pub(crate) use self::start::wait_until_started;
 use super::app_arg::app_of_environment;
 use super::ctx::Ctx;
 use super::fleet::ApiFleet;
 use super::images::ReadyImage;
 use super::open::Web;
 use super::restart::stage_secrets;
-use super::{apps, config, egress, ips, machines, out, releases};
+use super::{apps, config, egress, ips, machines, older_clusters, out, releases};
 
 #[derive(Debug, Clone, Serialize)]
 pub(crate) struct Deployed {
@@ -235,7 +231,7 @@ async fn plan_and_deploy(client: &Client, deploy: Deploy) -> anyhow::Result<Outc
         };
         (Some(release.number), release.behind.into_keys().map(|id| (id, true)).collect())
     } else {
-        (None, deploy_unrecorded(fleet, Preview::of(change(&contents)?, &inventory)?.target).await?)
+        (None, older_clusters::deploy(fleet, Preview::of(change(&contents)?, &inventory)?.target).await?)
     };
     if !deploy.rollout.detach {
         client.barrier_for(&app).await?;
@@ -310,18 +306,6 @@ fn check_nodes(
         ));
     }
     Ok(())
-}
-
-/// A cluster with nodes of an earlier binary stores no releases, so this command updates all Machines at once.
-async fn deploy_unrecorded(fleet: ApiFleet, target: Target) -> anyhow::Result<BTreeMap<MachineId, bool>> {
-    if !target.before().is_empty() {
-        out::note("until every node is upgraded, a deploy updates all Machines at once, and undoes nothing");
-    }
-    let run = fleet.run(target);
-    run.release_command(true).await?;
-    run.roll_out().await?;
-    run.finish().await?;
-    Ok(run.skipped())
 }
 
 /// The kinds of addresses that the deploy allocates.

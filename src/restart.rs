@@ -2,16 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use anyhow::{Context as _, ensure};
 use skein_api_client::Client;
 use skein_api_types::releases::Change;
 use skein_api_types::secrets::UpdateSecrets;
 use skein_model::AppName;
-use skein_releases::history::History;
-use skein_releases::target::target;
 
-use crate::fleet::ApiFleet;
-use crate::{machines, out, releases};
+use crate::{machines, older_clusters, releases};
 
 /// A name without a value is removed.
 pub(crate) type SecretValues = BTreeMap<String, Option<String>>;
@@ -44,23 +40,6 @@ pub(crate) async fn restart_app(client: &Client, app: &AppName, values: SecretVa
         return releases::release(client, app, &change).await.map(drop);
     }
 
-    let fleet = ApiFleet::new(client, app);
-    let target = target(change, 0, &History::default(), &fleet.inventory(&listing.machines).await?, 0)?;
     stage_secrets(client, app, values).await?;
-    let run = fleet.run(target);
-    run.roll_out()
-        .await
-        .context("the restart has stopped; until every node is upgraded, changed secrets stay changed")?;
-    if run.skipped().is_empty() && listing.unknown_nodes.is_empty() {
-        return Ok(());
-    }
-    let absent = Vec::from_iter(run.absent_nodes());
-    let names = absent.iter().map(|node| node.as_str()).collect::<Vec<_>>().join(", ");
-    ensure!(
-        status.has_releases,
-        "the Machines on {names} may keep the old secrets; run `skein secrets deploy -a {app}` when they are back"
-    );
-    client.restart_later(app, &absent).await?;
-    out::note(&format!("warning: the Machines on {names} are restarted when their nodes are back"));
-    Ok(())
+    older_clusters::restart(client, app, change, &listing, &status).await
 }

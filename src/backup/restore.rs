@@ -12,9 +12,9 @@ use skein_model::{AppName, VolumeId};
 use super::key_file;
 use super::stores::{Source, describe};
 use crate::ctx::Ctx;
-use crate::deploy::wait_until_started;
 use crate::out::{self, Confirmed};
 use crate::releases;
+use crate::start::wait_until_started;
 
 #[derive(Debug, Args)]
 pub(crate) struct RestoreArgs {

@@ -15,9 +15,9 @@ use super::list::{app_of, table};
 use super::size::SizeArgs;
 use crate::app_arg::{OptionalApp, pair};
 use crate::ctx::Ctx;
-use crate::deploy::wait_until_started;
 use crate::images::{self, ReadyImage};
 use crate::out::{self, Confirmed};
+use crate::start::wait_until_started;
 
 #[derive(Debug, Args)]
 pub(crate) struct OneMachine {

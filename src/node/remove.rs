@@ -35,7 +35,7 @@ pub(crate) async fn run(
         names.join(", ")
     );
     if !volumes.is_empty() && (move_volumes || (node.alive && confirmed.offer(&offer)?)) {
-        move_volumes::run(client, node, &nodes, to.as_ref(), &std::mem::take(&mut volumes)).await?;
+        move_volumes::run(client, node, to.as_ref(), &std::mem::take(&mut volumes)).await?;
     }
     let advice =
         if volumes.is_empty() || !node.alive { "" } else { " --move-volumes would move them first." };

@@ -9,7 +9,7 @@ use skein_model::machine::MachineJson;
 use skein_model::{AppName, MachineId, ProcessGroup, VolumeId};
 
 use crate::app_arg::AppArg;
-use crate::deploy::wait_until_started;
+use crate::start::wait_until_started;
 use crate::{out, releases};
 
 #[derive(Debug, Args)]

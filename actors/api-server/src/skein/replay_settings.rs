@@ -104,7 +104,7 @@ fn resolve_slugs(
 /// Resolves an organization that the caller can read.
 fn resolve_readable(facts: &Facts, caller: &Caller, slug: &OrgSlug) -> Result<OrgId, ApiError> {
     let found = caller.org(facts, Some(slug.as_str()));
-    found.map(|org| org.id).map_err(|error| match error.status {
+    found.map(|org| org.id).map_err(ApiError::from).map_err(|error| match error.status {
         StatusCode::FORBIDDEN => ApiError::forbidden(format!(
             "this token cannot read the organization {slug}, which adding it needs; use a token for the whole cluster"
         )),
