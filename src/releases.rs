@@ -191,7 +191,15 @@ pub(crate) async fn begin(client: &Client, app: &AppName, change: &Change) -> an
 
 /// Begins a release, and prints its steps until it has ended.
 pub(crate) async fn release(client: &Client, app: &AppName, change: &Change) -> anyhow::Result<ReleaseJson> {
-    let number = begin(client, app, change).await?.number;
+    until_complete(client, app, begin(client, app, change).await?.number).await
+}
+
+/// Prints the steps of a release that has begun, and fails if it does.
+pub(crate) async fn until_complete(
+    client: &Client,
+    app: &AppName,
+    number: u32,
+) -> anyhow::Result<ReleaseJson> {
     let release = follow_with_progress(client, app, number).await?;
     if let Some(error) = &release.error {
         bail!("release v{number} has failed: {error}");

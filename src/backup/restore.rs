@@ -52,6 +52,7 @@ pub(super) async fn run(args: RestoreArgs, client: &Client, ctx: &Ctx) -> anyhow
         skip_damaged,
         volumes: volume,
         app,
+        attach: client.status().await?.remembers_machines,
     };
     if !request.is_partial()
         && !confirmed.confirm("The backup replaces the organizations of this cluster, and their tokens.")?
@@ -95,13 +96,17 @@ fn summary(RestoredJson { backup, apps, machines, volumes, copies, .. }: &Restor
 /// Goes on after a failure, because each Machine that serves again helps.
 async fn start_machines(restored: RestoredJson, client: &Client) -> anyhow::Result<()> {
     let mut errors = Vec::new();
-    for AttachmentJson { app, group, volumes } in restored.attachments {
+    for AttachmentJson { app, group, volumes, release } in restored.attachments {
         let ids = Vec::from_iter(volumes.iter().map(VolumeId::as_str)).join(" ");
         let advice = format!(
             "{ids} is restored, but has no Machine; try again with `skein volumes attach {ids} -a {app} -g {group}`"
         );
         let change = Change::Attach { volumes, group: Some(group) };
-        errors.extend(releases::release(client, &app, &change).await.context(advice).err());
+        let ended = match release {
+            Some(number) => releases::until_complete(client, &app, number).await,
+            None => releases::release(client, &app, &change).await,
+        };
+        errors.extend(ended.context(advice).err());
     }
     for (app, id) in &restored.started {
         errors.extend(wait_until_started(client, app, &client.machine(app, id).await?, true).await.err());

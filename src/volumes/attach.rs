@@ -7,6 +7,7 @@ use skein_api_types::machines::UpdateMachine;
 use skein_api_types::releases::Change;
 use skein_model::machine::MachineJson;
 use skein_model::{AppName, MachineId, ProcessGroup, VolumeId};
+use skein_releases::Role;
 
 use crate::app_arg::AppArg;
 use crate::start::wait_until_started;
@@ -56,16 +57,25 @@ async fn exchange(
             mount.with_context(|| format!("Machine {machine} mounts no volume with the name {name}"))?;
         former.push(std::mem::replace(&mut mount.volume, id.to_string()));
     }
-    let request = UpdateMachine {
-        config: Some(config),
-        current_version: Some(instance_id.to_string()),
-        ..UpdateMachine::default()
-    };
-    let updated = client.update_machine(app, &machine, &request, false).await?;
     let former = former.join(" ");
-    out::note(&format!(
+    let way_back = format!(
         "{former} keeps its files, and returns with `skein volumes attach {former} -a {app} --machine {machine}`"
-    ));
-    wait_until_started(client, app, &updated, true).await?;
-    Ok(client.barrier().await?)
+    );
+    let has_release =
+        || async { anyhow::Ok(client.releases(app).await?.iter().any(|release| release.is_current)) };
+    if Role::of(&config) == Role::Member && client.status().await?.remembers_machines && has_release().await?
+    {
+        releases::release(client, app, &Change::Exchange { machine, volumes: ids.to_vec() }).await?;
+        out::note(&way_back);
+    } else {
+        let request = UpdateMachine {
+            config: Some(config),
+            current_version: Some(instance_id.to_string()),
+            ..UpdateMachine::default()
+        };
+        let updated = client.update_machine(app, &machine, &request, false).await?;
+        out::note(&way_back);
+        wait_until_started(client, app, &updated, true).await?;
+    }
+    Ok(client.barrier_for(app).await?)
 }

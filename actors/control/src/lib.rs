@@ -19,6 +19,7 @@ mod ports;
 mod release_token;
 mod releases;
 mod silence;
+mod upkeep;
 pub mod volumes;
 
 pub use self::app_ports::AppPorts;

@@ -29,6 +29,9 @@ use crate::client::{ByteStream, Client, EMPTY, json};
 use crate::error::CallError;
 use crate::path;
 
+/// Each app on the node needs a release, in which another node may have to fetch an image.
+const EVACUATION_TIME: std::time::Duration = std::time::Duration::from_secs(6 * 3600);
+
 impl Client {
     pub fn status(&self) -> Call<StatusJson> {
         self.get("/skein/v1/status")
@@ -76,7 +79,16 @@ impl Client {
 
     /// Removes a node for good, with its Machines.
     pub fn remove_node(&self, node: &NodeName) -> Call<()> {
-        self.send(Method::DELETE, &path!("/skein/v1/nodes/{}", node), b"").done()
+        self.with_extra_time(EVACUATION_TIME)
+            .send(Method::DELETE, &path!("/skein/v1/nodes/{}", node), b"")
+            .done()
+    }
+
+    /// Returns once the node's deployed Machines without volumes have successors, where its region has room for them.
+    pub fn evacuate(&self, node: &NodeName) -> Call<()> {
+        self.with_extra_time(EVACUATION_TIME)
+            .send(Method::POST, &path!("/skein/v1/nodes/{}/evacuate", node), EMPTY)
+            .done()
     }
 
     /// Returns the limits of a node's proxy, by their keys in `node.toml`.

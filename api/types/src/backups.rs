@@ -145,6 +145,9 @@ pub struct RestoreBackup {
     /// Stands for the volumes that this app has lost with a node, or else for all of them.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub app: Option<AppName>,
+    /// Whether the cluster begins the releases of [`RestoredJson::attachments`] itself. From format level 5.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub attach: bool,
 }
 
 impl RestoreBackup {
@@ -165,7 +168,7 @@ pub struct RestoredJson {
     /// This and the following fields are only for a restore of some volumes.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub copies: Vec<RestoredVolumeJson>,
-    /// The releases with which the client replaces the deployed Machines that were lost.
+    /// The releases that replace the deployed Machines that were lost.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub attachments: Vec<AttachmentJson>,
     /// The Machines of the Machines API that are starting again.
@@ -191,4 +194,7 @@ pub struct AttachmentJson {
     pub app: AppName,
     pub group: ProcessGroup,
     pub volumes: Vec<VolumeId>,
+    /// The number of the release, unless it is left to the client to begin it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub release: Option<u32>,
 }

@@ -201,6 +201,12 @@ pub struct StatusJson {
     /// Whether secrets, restarts and moves are releases too, and a release can be partial or cancelled.
     #[serde(default)]
     pub has_rollouts: bool,
+    /// Whether the cluster replaces the Machines of removed nodes, and records every change of their volumes.
+    #[serde(default)]
+    pub remembers_machines: bool,
+    /// What the apps that the caller can see have lost with removed nodes.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub missing: BTreeMap<AppName, releases::MissingJson>,
     /// The id of the node's host, if the cluster has no other.
     #[serde(default)]
     pub computer: Option<String>,

@@ -11,6 +11,7 @@ use skein_model::facts::Command;
 
 use super::nodes::number_of;
 use crate::ApiState;
+use crate::auth::Caller;
 use crate::body::complete::ok;
 use crate::body::{JsonBody, ok_true};
 use crate::error::ApiError;
@@ -73,6 +74,7 @@ pub(super) async fn create(State(state): State<ApiState>, parts: Parts) -> Resul
 
 pub(super) async fn restore(
     State(state): State<ApiState>,
+    caller: Caller,
     parts: Parts,
     JsonBody(request): JsonBody<RestoreBackup>,
 ) -> Result<Response, ApiError> {
@@ -83,8 +85,11 @@ pub(super) async fn restore(
     if let Some(response) = unless_here(&state, node, &parts, (&request, BACKUP_TIMEOUT)).await? {
         return Ok(response);
     }
-    let backups = state.node().backups.clone();
-    Ok(ok(&state.control().run_to_completion(async move { backups.restore(request).await }).await??))
+    let control = state.control().clone();
+    Ok(ok(&state
+        .control()
+        .run_to_completion(async move { control.restore(caller, request).await })
+        .await??))
 }
 
 pub(super) async fn verify(

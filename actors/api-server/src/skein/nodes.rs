@@ -17,6 +17,7 @@ use skein_model::facts::Command;
 use skein_model::wire::ApiAnswer;
 use skein_node::config::EdgeLimits;
 
+use crate::auth::Caller;
 use crate::body::complete::ok;
 use crate::body::ok_true;
 use crate::error::ApiError;
@@ -86,14 +87,27 @@ pub(super) async fn undrain(
     Ok(ok_true())
 }
 
-/// Removes a node from the cluster for good, with its Machines, and refuses its identity from then on.
+/// Gives the node's deployed Machines without volumes successors on other nodes, and responds when these serve.
+pub(super) async fn evacuate(
+    State(state): State<ApiState>,
+    caller: Caller,
+    Path(name): Path<String>,
+) -> Result<Response, ApiError> {
+    state.control().evacuate(caller, number_of(&state, &name)?).await?;
+    Ok(ok_true())
+}
+
+/// Removes a node from the cluster for good, and refuses its identity from then on.
 ///
-/// A dead node is removed at once. A live node must be drained first. If the node leads the cluster store, it must
+/// A dead node is removed at once. A live node must be drained first, and is then evacuated.
+///
+/// If the node leads the cluster store, it must
 /// give up the leadership before it is removed. For this, the call is forwarded to the leader. A node that
 /// receives a forwarded call to remove itself only gives up the leadership; the node that forwarded the call
 /// then removes it.
 pub(super) async fn remove(
     State(state): State<ApiState>,
+    caller: Caller,
     Forwarded(forwarded): Forwarded,
     Path(name): Path<String>,
     parts: Parts,
@@ -121,6 +135,9 @@ pub(super) async fn remove(
             "{name} is alive, although gossip has not brought news of it to this node; try again in a few seconds, or \
              stop {name} first"
         )));
+    }
+    if alive.is_some() {
+        state.control().evacuate(caller, number).await?;
     }
     let cluster_store = this_node.cluster_store.status();
     if alive.is_some()

@@ -63,6 +63,8 @@ pub(super) async fn status(State(state): State<ApiState>, caller: Caller) -> Res
         image_architecture: (facts.level() >= IMAGES_LEVEL).then(|| own_architecture().to_owned()),
         has_releases: facts.level() >= RELEASES_LEVEL,
         has_rollouts: facts.level() >= skein_model::facts::ROLLOUTS_LEVEL,
+        remembers_machines: facts.level() >= skein_model::facts::PLACEMENT_LEVEL,
+        missing: state.control().missing(caller),
         computer: host_id::read().filter(|_| facts.nodes().all(is_here)),
         backup_trouble: facts
             .backup_plan()

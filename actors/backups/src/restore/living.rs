@@ -179,6 +179,7 @@ impl Backups {
                 app: found.app.name.clone(),
                 group: config.process_group(),
                 volumes: copies.values().cloned().collect(),
+                release: None,
             }));
             return Ok(serves);
         } else if self.config.reader.load().machine(machine.id).is_some() {
