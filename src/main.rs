@@ -43,6 +43,7 @@ mod local_node;
 mod login;
 mod logs;
 mod machines;
+mod missing;
 mod networks;
 mod node;
 mod older_clusters;

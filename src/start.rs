@@ -38,3 +38,18 @@ pub(crate) async fn wait_until_started(
     ensure!(verdict != Verdict::Stopped, "Machine {id} in {} does not run: it was stopped", machine.region);
     Ok(())
 }
+
+/// Warns of a standby that would fail together with a Machine that it stands in for.
+pub(crate) async fn check_standby(client: &Client, standby: &MachineJson) -> anyhow::Result<()> {
+    for watched in standby.config.standbys() {
+        let places = client.seen_machine(watched).await?;
+        let own = client.nodes().await?.into_iter().find(|node| Some(&node.name) == standby.node.as_ref());
+        if let Some(node) = own.filter(|node| places.iter().any(|seen| seen.node == node.number)) {
+            crate::out::note(&format!(
+                "warning: the standby shares the server {} with Machine {watched}, and fails with it; add a server in {}, or choose another region",
+                node.name, node.region
+            ));
+        }
+    }
+    Ok(())
+}

@@ -9,7 +9,7 @@ use skein_model::build::Build;
 
 use super::ctx::Ctx;
 use super::out::{self, Table};
-use super::{ips, machines};
+use super::{ips, machines, missing};
 use crate::app_arg::OptionalApp;
 use crate::telemetry::CollectorReport;
 
@@ -48,6 +48,7 @@ async fn print_cluster(client: &Client, ctx: &Ctx) -> anyhow::Result<()> {
         status.version, status.cluster, status.isolation, status.node, status.region
     ))?;
     nodes_table(&nodes).print()?;
+    status.missing.iter().flat_map(|(app, lost)| missing::lines(app, lost)).for_each(|line| out::note(&line));
     for certificate in &status.expiring {
         let ExpiringJson { hostname, app, expires_at, source } = certificate;
         let next = source.remedy(hostname, app);
@@ -111,11 +112,12 @@ async fn print_app(client: &Client, app: AppName, all: bool, ctx: &Ctx) -> anyho
     let app_json = client.app(&app).untyped().await?;
     let machines_of_app =
         if all { client.machines_with_destroyed(&app).await? } else { machines::list(client, &app).await? };
+    let lost = missing::of_app(client, &app).await?;
     let addresses = client.ips(&app).await?.ips;
     if ctx.json {
         let urls = client.urls().optional().await?.and_then(|mut apps| apps.remove(&app));
         return out::json(
-            &serde_json::json!({ "app": app_json, "machines": machines_of_app, "ips": addresses, "urls": urls }),
+            &serde_json::json!({ "app": app_json, "machines": machines_of_app, "ips": addresses, "urls": urls, "missing": lost }),
         );
     }
     let text = |name: &str| app_json[name].as_str().unwrap_or_default().to_owned();
@@ -126,6 +128,7 @@ async fn print_app(client: &Client, app: AppName, all: bool, ctx: &Ctx) -> anyho
         machines_of_app.into_iter().map(|machine| (app.clone(), machine)).collect();
     machines::table(&machines_with_app).print()?;
     machines::print_errors(&machines_with_app)?;
+    missing::lines(&app, &lost).iter().try_for_each(|line| out::data(line))?;
     out::data("")?;
     ips::table(&addresses).print()
 }

@@ -212,9 +212,15 @@ pub(crate) async fn run(command: VolumesCommand, ctx: &Ctx) -> anyhow::Result<()
         VolumesCommand::Attach(args) => attach::run(args, &client).await,
         VolumesCommand::Snapshots(command) => snapshots::run(command, &client, ctx.json).await,
         VolumesCommand::List { app } => {
-            let volumes = client.volumes(&app.name()?).await?;
-            let volumes: Vec<_> = volumes.into_iter().map(VolumeRow::from).collect();
-            if ctx.json { out::json(&volumes) } else { table(&volumes).print() }
+            let app = app.name()?;
+            let volumes: Vec<_> = client.volumes(&app).await?.into_iter().map(VolumeRow::from).collect();
+            let lost = crate::missing::of_app(&client, &app).await?.volumes;
+            if ctx.json {
+                lost.iter().for_each(|volume| out::note(&format!("warning: {volume}")));
+                return out::json(&volumes);
+            }
+            table(&volumes).print()?;
+            lost.iter().try_for_each(|volume| out::data(&volume.to_string()))
         }
         VolumesCommand::Show { id, app } => {
             let volume = VolumeRow::from(client.volume(&app.name()?, &id).await?);

@@ -125,6 +125,7 @@ pub(super) async fn clone(args: CloneArgs, client: &Client, ctx: &Ctx) -> anyhow
     let request =
         CreateMachine { name: args.name, region, config: Some(config), user, ..CreateMachine::default() };
     let created = client.create_machine(&app, &request).await?;
+    crate::start::check_standby(client, &created).await?;
     finish(client, app, &created, starts, ctx).await
 }
 

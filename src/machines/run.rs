@@ -17,8 +17,9 @@ use super::ports::{PortArg, services};
 use super::size::SizeArgs;
 use crate::app_arg::{AppArg, pair};
 use crate::ctx::Ctx;
-use crate::deploy::{local_environment, wait_until_started};
+use crate::deploy::local_environment;
 use crate::images::ReadyImage;
+use crate::start::wait_until_started;
 use crate::{egress, out};
 
 /// The arguments of `skein machines run`.
@@ -171,6 +172,7 @@ pub(super) async fn run(args: RunArgs, client: &Client, ctx: &Ctx) -> anyhow::Re
         ..CreateMachine::default()
     };
     let created = client.create_machine(&app, &request).await?;
+    crate::start::check_standby(client, &created).await?;
     if !skip_start && !detach && standby_for.is_empty() {
         let not_running =
             || format!("Machine {} was created but does not run; see its node's log", created.id);

@@ -42,20 +42,43 @@ pub(crate) async fn run(
     let mut machines = client.seen_machines().await?;
     machines.retain(|machine| machine.node == node.number && !machine.state.is_final());
     let lost = describe_lost_machines(&machines);
+    let status = client.status().await?;
+    let replaced = if status.remembers_machines && !machines.is_empty() {
+        " Deployed Machines without volumes are replaced in its region."
+    } else {
+        ""
+    };
     if !confirmed.confirm_irreversible(&format!(
-        "{name} leaves the cluster for good{lost}. The volumes on it are lost.{advice}"
+        "{name} leaves the cluster for good{lost}.{replaced} The volumes on it are lost.{advice}"
     ))? {
         return Ok(());
     }
     let plan = client.backup_plan().optional().await?;
+    if node.alive && node.draining && !replaced.is_empty() {
+        evacuate(client, name).await?;
+        let left = client.seen_machines().await?;
+        machines.retain(|machine| left.iter().any(|other| other.id == machine.id && !other.state.is_final()));
+    }
     client.remove_node(name).await?;
-    out::note(&format!("{name} is removed{lost}"));
+    out::note(&format!("{name} is removed{}", describe_lost_machines(&machines)));
+    if !replaced.is_empty() && !machines.is_empty() {
+        out::note(&format!(
+            "deployed Machines without volumes return once a server in {} has room; until then `skein status` shows them as missing",
+            node.region
+        ));
+    }
     if let Some(plan) = plan {
         let has_neighbour =
             nodes.iter().any(|other| other.region == node.region && other.alive && other.name != *name);
         advise_restore(name, &plan, &volumes, has_neighbour, ctx);
     }
     Ok(())
+}
+
+/// Returns once the node's deployed Machines without volumes have successors, where its region has room for them.
+pub(crate) async fn evacuate(client: &Client, name: &NodeName) -> anyhow::Result<()> {
+    out::note(&format!("replacing the Machines of {name} that have no volumes"));
+    Ok(client.evacuate(name).await?)
 }
 
 fn advise_restore(

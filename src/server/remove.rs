@@ -106,6 +106,10 @@ pub(super) async fn run(args: RemoveArgs, ctx: &Ctx) -> anyhow::Result<()> {
     if let Part::OneOfSeveral { client, name, is_alive } = &part {
         let leaving = async {
             if *is_alive {
+                // Before the drain, the old Machines serve until their successors do.
+                if client.status().await?.remembers_machines {
+                    remove::evacuate(client, name).await?;
+                }
                 drain_within(client, name, DRAIN_TIME).await?;
                 client.gossip_barrier().await?;
             }
@@ -137,7 +141,8 @@ async fn consequence(part: &Part, moves_volumes: bool) -> anyhow::Result<String>
         Part::Only => return Ok(" It is the cluster's last server, so all apps stop.".to_owned()),
         Part::OneOfSeveral { client, name, .. } => (client, name),
     };
-    let mut text = format!(" {name} leaves the cluster for good, with its Machines.");
+    let mut text =
+        format!(" {name} leaves the cluster for good, with the Machines that its region can't replace.");
     let volumes = move_volumes::volumes_on(client, name).await?;
     if !volumes.is_empty() && !moves_volumes {
         let names =
