@@ -77,6 +77,12 @@ async fn destination(
     let in_use = volumes.iter().filter(|volume| volume.attached_machine_id.is_some());
     let needs = Needs {
         region: named.is_none().then_some(from.region.as_str()),
+        disk_mb: volumes
+            .iter()
+            .filter(|volume| volume.zone.as_ref() == Some(&from.name))
+            .filter_map(|volume| volume.bytes_used)
+            .sum::<u64>()
+            >> 20,
         siblings: in_use.filter_map(|volume| volume.zone.clone()).collect(),
         ..Needs::default()
     };

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use skein_cluster::identity::DataKey;
 use skein_machine::ExportedMachine;
 use skein_model::facts::{Fact, Facts, Volume};
-use skein_model::{NodeNumber, codec};
+use skein_model::{MachineId, NodeNumber, codec};
 use skein_releases::Role;
 
 use crate::catalog::{MANIFEST, Manifest, Parts, cluster_of, machines_part};
@@ -83,6 +83,15 @@ impl Opened {
             machines.push(machine);
         }
         Ok(machines)
+    }
+
+    /// The Machine that had each volume, by the volume's id.
+    pub(crate) async fn holders(&self) -> Result<BTreeMap<String, MachineId>, BackupError> {
+        let mut holders = BTreeMap::new();
+        for machine in self.machines().await?.into_values().flatten() {
+            holders.extend(machine.config()?.mounts.iter().map(|mount| (mount.volume.clone(), machine.id)));
+        }
+        Ok(holders)
     }
 
     pub(crate) fn volumes(&self) -> Vec<&Volume> {

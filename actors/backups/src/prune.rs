@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use object_store::ObjectMeta;
 use skein_model::facts::Facts;
 
-use crate::catalog::{StoredCopy, UNLISTED, repositories_of, summary_path, volume_part};
+use crate::catalog::{StoredCopy, Summary, UNLISTED, repositories_of, summary_path, volume_part};
 use crate::cipher::PublicKey;
 use crate::error::BackupError;
 use crate::handle::Backups;
@@ -26,10 +26,25 @@ fn copies(names: &BTreeSet<String>) -> impl Iterator<Item = StoredCopy> {
     names.iter().filter_map(|name| StoredCopy::named(name))
 }
 
-fn wanted_copies(facts: &Facts, keep: usize) -> BTreeMap<String, usize> {
+/// The copies from before a move count until the volume has enough new ones.
+fn wanted_copies(facts: &Facts, keep: usize, stored: &[Summary]) -> BTreeMap<String, usize> {
     let living = facts.all_volumes().filter(|volume| volume.auto_backup && !volume.is_destroyed);
     let wanted = living.map(|volume| (volume, keep)).chain(facts.lost_volumes().map(|volume| (volume, 1)));
-    wanted.map(|(volume, count)| (volume_part(&volume.id), count)).collect()
+    let mut copies = BTreeMap::new();
+    for (volume, mut count) in wanted {
+        for id in facts.ids_of_volume(&volume.id) {
+            let part = volume_part(id);
+            let found = BTreeSet::from_iter(
+                stored.iter().filter_map(|summary| Some(&summary.parts.get(&part)?.name)),
+            )
+            .len();
+            if *id == volume.id || found > 0 {
+                copies.insert(part, count);
+            }
+            count = count.saturating_sub(found);
+        }
+    }
+    copies
 }
 
 fn is_old(object: &ObjectMeta) -> bool {
@@ -46,9 +61,7 @@ impl Backups {
         newest: &str,
     ) -> Result<(), BackupError> {
         let facts = self.facts();
-        let Some(listed) =
-            store.remove_backups(repositories.key, keep, &wanted_copies(&facts, keep), newest).await?
-        else {
+        let Some(listed) = store.remove_backups(repositories.key, keep, &facts, newest).await? else {
             return Ok(());
         };
         let mut result = store.remove_unneeded(repositories.key, &listed).await;
@@ -74,12 +87,12 @@ impl Store {
         &self,
         key: PublicKey,
         keep: usize,
-        copies: &BTreeMap<String, usize>,
+        facts: &Facts,
         newest: &str,
     ) -> Result<Option<Listed>, BackupError> {
         let mut own = self.summaries().await?;
         own.retain(|summary| summary.backup.key_id == key.id());
-        let kept = retention::kept(&own, keep, copies);
+        let kept = retention::kept(&own, keep, &wanted_copies(facts, keep, &own));
         let mut listed = Listed::default();
         let mut is_known = true;
         let mut is_refused = false;
@@ -170,7 +183,7 @@ mod tests {
         add(&store, key, "4", &["new", "shared"], &["a gap"]).await;
         store.seal(key, "under-way", 1, one_piece("x")).await.unwrap();
 
-        let listed = store.remove_backups(key, 1, &BTreeMap::new(), "4").await.unwrap().unwrap();
+        let listed = store.remove_backups(key, 1, &Facts::default(), "4").await.unwrap().unwrap();
         store.remove_unneeded(key, &listed).await.unwrap();
 
         let ids: Vec<_> =

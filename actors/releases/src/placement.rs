@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use skein_api_types::NodeJson;
 use skein_model::NodeName;
 use skein_model::cluster_view::{ClusterView, NodeView};
+use skein_model::disk::DiskReport;
 use skein_model::facts::Node;
 use skein_model::image::Digest;
 use skein_model::machine::MachineConfig;
@@ -22,6 +23,8 @@ pub struct KnownNode {
     pub machines: usize,
     /// The sum of the memory sizes of these Machines. Sizes are limits, so it may exceed the node's memory.
     pub promised_mb: u64,
+    /// `None` below format level 4.
+    pub disk: Option<DiskReport>,
     /// `None` below format level 5.
     pub room: Option<Room>,
     /// The memory sizes of the Machines that a plan has put here, which `room` does not show yet.
@@ -41,6 +44,7 @@ impl KnownNode {
             has_trouble: false,
             machines: 0,
             promised_mb: 0,
+            disk: None,
             room: None,
             planned_mb: 0,
             foreign_images: BTreeSet::new(),
@@ -48,8 +52,8 @@ impl KnownNode {
     }
 
     pub fn of(node: &Node, cluster_view: &ClusterView) -> Self {
-        let Some(NodeView { record, alive, machines, trouble, room, .. }) =
-            cluster_view.nodes.get(&node.number)
+        let Some(NodeView { record, alive, machines, trouble, disk, room, .. }) =
+            cluster_view.nodes.get(&node.number).map(|view| &**view)
         else {
             return Self { is_alive: false, ..Self::new(node.name.clone(), node.region.as_str()) };
         };
@@ -63,6 +67,7 @@ impl KnownNode {
                 .filter_map(|machine| machine.last_config())
                 .map(|config| memory_mb(config))
                 .sum(),
+            disk: *disk,
             room: *room,
             ..Self::new(node.name.clone(), record.region.as_str())
         }
@@ -95,6 +100,7 @@ impl KnownNode {
         let added_mb = self.planned_mb + needs.memory_mb;
         Rank {
             is_short: self.has_trouble
+                || self.disk.is_some_and(|disk| free_mb(disk) < needs.disk_mb)
                 || self
                     .room
                     .is_some_and(|room| room.disk != DiskRoom::Enough || room.available_mb < added_mb),
@@ -112,6 +118,7 @@ impl From<&NodeJson> for KnownNode {
             is_draining: node.draining,
             has_trouble: node.trouble.is_some(),
             machines: node.machines,
+            disk: node.disk,
             room: node.room,
             ..Self::new(node.name.clone(), node.region.as_str())
         }
@@ -128,6 +135,10 @@ struct Rank {
     machines: usize,
 }
 
+fn free_mb(disk: DiskReport) -> u64 {
+    disk.size_mb * u64::from(100_u8.saturating_sub(disk.used_percent)) / 100
+}
+
 fn memory_mb(config: &MachineConfig) -> u64 {
     config.guest.as_ref().and_then(|guest| guest.memory_mb).map_or(0, u64::from)
 }
@@ -140,6 +151,8 @@ pub struct Needs<'a> {
     /// Otherwise the first of these that has a suitable node, or else the region of the first suitable node.
     pub preferred_regions: Vec<String>,
     pub memory_mb: u64,
+    /// The size of the files that it brings along.
+    pub disk_mb: u64,
     /// The nodes that can't run its image.
     pub unfit: BTreeSet<NodeName>,
     /// The node of each Machine or volume with which it should not fail.

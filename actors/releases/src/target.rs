@@ -9,7 +9,10 @@ mod volume_uses;
 mod volumes;
 mod warnings;
 
+use std::collections::BTreeSet;
+
 use skein_api_types::releases::{Assignment, Change, Group, GroupMount, Groups, Scope, Target, find};
+use skein_model::VolumeId;
 use skein_model::machine::MachineJson;
 
 use self::counts::counts;
@@ -80,6 +83,11 @@ fn last_harmless_rollback(number: u32, history: &History, inventory: &Inventory)
             rollback::loss(&target).is_none() && missing::substituted(&target, &inventory.missing).is_empty()
         })
     })
+}
+
+/// The volumes in whose place their Machines have got others.
+pub fn replaced_volumes(history: &History) -> BTreeSet<VolumeId> {
+    volume_uses::VolumeUses::of(history, &[]).replaced
 }
 
 /// Below format level 4 a release records numbers of Machines. Returns Machines that fit them, from the present ones.

@@ -9,6 +9,7 @@ use skein_model::cluster_view::{ClusterView, MachineView};
 use skein_model::facts::{Command, DISKS_LEVEL, Facts, Volume};
 use skein_model::{MachineId, NodeNumber, VolumeId};
 use skein_releases::Role;
+use skein_releases::placement::{self, KnownNode, Needs};
 
 use super::search::{Found, Search};
 use crate::cipher::BackupKey;
@@ -29,9 +30,12 @@ fn stands_for(volume: &Volume, original: &Volume, now: &Facts, then: &Facts) -> 
     let is_twin = |other: &Volume| (&other.name, other.created_ms) == (&volume.name, volume.created_ms);
     let is_newcomer =
         volume.name == original.name && !then.volumes_of(original.app).any(|other| is_twin(other));
-    match now.volume(&original.id) {
-        Some(original) => is_twin(original) && volume.node == original.node,
-        None => is_newcomer || (is_twin(original) && now.lost_volume(&original.id).is_none()),
+    let is_moved_sibling =
+        || now.ids_of_volume(&volume.id).any(|id| *id != original.id && then.volume(id).is_some());
+    let id = now.present_id(&original.id);
+    match now.volume(id) {
+        Some(present) => (is_twin(present) || is_twin(original)) && volume.node == present.node,
+        None => (is_newcomer && !is_moved_sibling()) || (is_twin(original) && now.lost_volume(id).is_none()),
     }
 }
 
@@ -40,8 +44,10 @@ fn place(
     now: &Facts,
     cluster_view: &ClusterView,
     any_region: bool,
+    planned: &[(Place, Found)],
 ) -> Result<Place, BackupError> {
     let (original, _) = &found.volumes[0];
+    let present = now.present_id(&original.id);
     let then = found.backup.as_ref().map_or(now, |backup| &backup.facts);
     let live =
         || cluster_view.nodes.iter().filter(|(number, node)| node.alive && now.node(**number).is_some());
@@ -50,7 +56,7 @@ fn place(
         let mut volumes = mounts.filter_map(|mount| now.volume(&mount.volume.parse().ok()?));
         let volume =
             volumes.find(|volume| volume.app == found.app.id && stands_for(volume, original, now, then))?;
-        Some((volume.id != original.id, machine.node, machine.record.id))
+        Some((volume.id != *present, machine.node, machine.record.id))
     };
     let machines = live()
         .flat_map(|(_, node)| node.machines.values())
@@ -59,26 +65,32 @@ fn place(
         return Ok(Place { node, holder: Some(holder) });
     }
     if let Some(volume) =
-        now.volume(&original.id).filter(|volume| live().any(|(number, _)| *number == volume.node))
+        now.volume(present).filter(|volume| live().any(|(number, _)| *number == volume.node))
     {
         return Ok(Place { node: volume.node, holder: None });
     } else if found.backup.is_none() {
         return Err(BackupError::needs_key(&original.id));
     }
-    let region = then.node(original.node).ok_or_else(|| BackupError::NotFound("node".into()))?.region;
-    let open =
-        live().filter(|(_, node)| !node.record.draining && (any_region || node.record.region == region));
-    let best = open.max_by_key(|(_, node)| {
-        let free = node.disk.map(|disk| disk.size_mb * u64::from(100_u8.saturating_sub(disk.used_percent)));
-        (node.record.region == region, free)
-    });
-    best.map(|(node, _)| Place { node: *node, holder: None }).ok_or_else(|| {
-        BackupError::Invalid(format!(
-            "volume {} was in {region}, where no node can take it; add one with `skein server add SERVER --region \
-             {region}`, or restore it elsewhere with --any-region",
-            original.id
-        ))
-    })
+    let last_node =
+        now.lost_volume(present).and_then(|lost| now.removed_node(lost.node)).or(then.node(original.node));
+    let region = last_node.ok_or_else(|| BackupError::NotFound("node".into()))?.region;
+    let nodes = Vec::from_iter(now.nodes().map(|node| KnownNode::of(node, cluster_view)));
+    let namesakes =
+        now.volumes_of(found.app.id).filter(|volume| volume.name == original.name).map(|volume| volume.node);
+    let planned =
+        planned.iter().filter(|(_, other)| other.app.id == found.app.id).map(|(place, _)| place.node);
+    let needs = Needs {
+        region: (!any_region).then_some(region.as_str()),
+        preferred_regions: vec![region.to_string()],
+        disk_mb: found.volumes.iter().map(|(_, object)| object.size >> 20).sum(),
+        siblings: namesakes.chain(planned).filter_map(|node| Some(now.node(node)?.name.clone())).collect(),
+        ..Needs::default()
+    };
+    let node = placement::place(&nodes, &needs).map_err(|error| {
+ BackupError::Invalid(format!("volume {} was in {region}, where no node can take it ({error}); add one with `skein server add SERVER --region {region}`, or restore it elsewhere with --any-region", original.id))
+})?;
+    let node = now.node_named(&node.name).ok_or_else(|| BackupError::NotFound("node".into()))?;
+    Ok(Place { node: node.number, holder: None })
 }
 
 impl Backups {
@@ -100,15 +112,25 @@ impl Backups {
         let summaries = store.summaries_for(public, request.backup.as_deref()).await?;
         let search = Search { facts: self.facts(), store, key, summaries };
         let mut wanted = BTreeSet::from_iter(request.volumes);
+        let mut notes = Vec::new();
         if let Some(app) = &request.app {
-            wanted.extend(search.volumes_of(app).await?);
+            let volumes = search.volumes_of(app).await?;
+            wanted.extend(volumes.wanted);
+            notes.extend(volumes.left_out.iter().map(|id| format!("{id} is left out, because {app} used another volume in its place; --volume {id} restores it")));
         }
         let mut planned = Vec::new();
         while let Some(id) = wanted.pop_first() {
             let found = search.find(&id).await?;
-            wanted.retain(|id| found.volumes.iter().all(|(volume, _)| volume.id != *id));
-            planned
-                .push((place(&found, &search.facts, &self.config.reader.load(), request.any_region)?, found));
+            wanted.retain(|id| {
+                found
+                    .volumes
+                    .iter()
+                    .all(|(volume, _)| search.facts.present_id(&volume.id) != search.facts.present_id(id))
+            });
+            planned.push((
+                place(&found, &search.facts, &self.config.reader.load(), request.any_region, &planned)?,
+                found,
+            ));
         }
         let apps = BTreeSet::from_iter(planned.iter().map(|(_, found)| found.app.id)).len();
         let mut restored = RestoredJson { apps, ..RestoredJson::default() };
@@ -117,6 +139,7 @@ impl Backups {
             errors.extend(self.bring_back(&repositories, &found, place, &mut restored).await.err());
             restored.backup = restored.backup.max(found.backup_id);
         }
+        restored.notes.extend(notes);
         restored.volumes = restored.copies.len();
         restored.failures = errors.iter().map(BackupError::to_string).collect();
         match errors.pop() {
@@ -150,7 +173,8 @@ impl Backups {
         if place.holder.is_some() || !self.revive(found, place.node, &copies, restored).await? {
             restored.notes.push(self.next_step(found, place, &copies));
         }
-        for id in copies.into_keys() {
+        for original in copies.keys() {
+            let id = self.facts().present_id(original).clone();
             if self.facts().lost_volume(&id).is_some() {
                 self.config.cluster_store.propose(Command::ForgetLostVolume { id }).await?;
             }

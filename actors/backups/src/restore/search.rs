@@ -5,9 +5,11 @@ use std::sync::Arc;
 
 use skein_machine::ExportedMachine;
 use skein_model::facts::{App, Facts, Volume};
-use skein_model::{AppName, VolumeId};
+use skein_model::{AppId, AppName, VolumeId};
+use skein_releases::history::History;
+use skein_releases::target::replaced_volumes;
 
-use crate::catalog::{Object, Summary, volume_part};
+use crate::catalog::{Object, Parts, Summary, volume_part};
 use crate::cipher::BackupKey;
 use crate::error::BackupError;
 use crate::opened::Opened;
@@ -25,6 +27,34 @@ pub(super) struct Found {
     pub(super) backup: Option<Opened>,
 }
 
+/// The volumes that `--app` stands for.
+pub(super) struct AppVolumes {
+    pub(super) wanted: BTreeSet<VolumeId>,
+    /// The app used others in their place.
+    pub(super) left_out: BTreeSet<VolumeId>,
+}
+
+impl AppVolumes {
+    fn of<'a>(volumes: impl Iterator<Item = &'a Arc<Volume>>, unused: &BTreeSet<VolumeId>) -> Self {
+        let (left_out, wanted) = volumes.map(|volume| volume.id.clone()).partition(|id| unused.contains(id));
+        Self { wanted, left_out }
+    }
+}
+
+fn replaced(facts: &Facts, app: AppId) -> Result<BTreeSet<VolumeId>, BackupError> {
+    let history = History::of(facts, app).map_err(|error| BackupError::Invalid(error.to_string()))?;
+    Ok(replaced_volumes(&history))
+}
+
+/// The volumes that no Machine had at the time of a backup, while one had another of the same name.
+async fn spare(backup: &Opened, app: AppId) -> Result<BTreeSet<VolumeId>, BackupError> {
+    let holders = backup.holders().await?;
+    let (mounted, mut free): (Vec<_>, Vec<_>) =
+        backup.facts.volumes_of(app).partition(|volume| holders.contains_key(volume.id.as_str()));
+    free.retain(|volume| mounted.iter().any(|other| other.name == volume.name));
+    Ok(free.into_iter().map(|volume| volume.id.clone()).collect())
+}
+
 pub(super) struct Search {
     pub(super) facts: Arc<Facts>,
     pub(super) store: Store,
@@ -35,22 +65,34 @@ pub(super) struct Search {
 
 impl Search {
     /// Those that the app has lost with a node. Without any, all of the newest backup that has some.
-    pub(super) async fn volumes_of(&self, name: &AppName) -> Result<BTreeSet<VolumeId>, BackupError> {
-        let app = self.facts.app_by_name(name.as_str()).map(|app| app.id);
-        let lost = self.facts.lost_volumes().filter(|volume| Some(volume.app) == app);
-        let lost = BTreeSet::from_iter(lost.map(|volume| volume.id.clone()));
-        if !lost.is_empty() {
-            return Ok(lost);
+    pub(super) async fn volumes_of(&self, name: &AppName) -> Result<AppVolumes, BackupError> {
+        let present_app = self.facts.app_by_name(name.as_str()).map(|app| app.id);
+        if let Some(app) = present_app {
+            let lost = self.facts.lost_volumes().filter(|volume| volume.app == app);
+            let lost = AppVolumes::of(lost, &replaced(&self.facts, app)?);
+            if !lost.wanted.is_empty() {
+                return Ok(lost);
+            }
         }
         for summary in self.summaries.iter().rev() {
             let backup = self.open(summary).await?;
             let facts = backup.as_ref().map_or(&*self.facts, |backup| &backup.facts);
-            let volumes =
-                facts.app_by_name(name.as_str()).into_iter().flat_map(|app| facts.volumes_of(app.id));
-            let mut ids = BTreeSet::from_iter(volumes.map(|volume| volume.id.clone()));
-            ids.retain(|id| summary.parts.contains_key(&volume_part(id)));
-            if !ids.is_empty() {
-                return Ok(ids);
+            let Some(app) = facts.app_by_name(name.as_str()).map(|app| app.id) else { continue };
+            let unused = match &backup {
+                // The next deploy takes any free volume of a name.
+                Some(backup) if Some(app) != present_app => {
+                    &replaced(facts, app)? | &spare(backup, app).await?
+                }
+                Some(_) => replaced(facts, app)?,
+                // It is unknown which ones were in use at that time.
+                None => BTreeSet::new(),
+            };
+            let is_stored = |volume: &&Arc<Volume>| {
+                facts.ids_of_volume(&volume.id).any(|id| summary.parts.contains_key(&volume_part(id)))
+            };
+            let stored = AppVolumes::of(facts.volumes_of(app).filter(is_stored), &unused);
+            if !stored.wanted.is_empty() {
+                return Ok(stored);
             }
         }
         let advice =
@@ -63,21 +105,21 @@ impl Search {
         Opened::open(self.store.clone(), key, &summary.backup.id).await.map(Some)
     }
 
-    /// The newest copy of a volume. The other volumes of a lost Machine come with it.
+    /// The newest copy of a volume, also from before a move. The other volumes of a lost Machine come with it.
     pub(super) async fn find(&self, id: &VolumeId) -> Result<Found, BackupError> {
-        let part = volume_part(id);
+        let stored_id =
+            |parts: &Parts| self.facts.ids_of_volume(id).find(|id| parts.contains_key(&volume_part(id)));
+        let present = self.facts.present_id(id);
         let missing =
             || BackupError::Invalid(format!("no such backup has a volume {id}; see `skein backup list`"));
         // The manifest of a backup whose summary is damaged may have it too.
-        let may_have = |summary: &&Summary| summary.parts.contains_key(&part) || summary.parts.is_empty();
+        let may_have = |summary: &&Summary| stored_id(&summary.parts).is_some() || summary.parts.is_empty();
         let candidates: Vec<_> = self.summaries.iter().rev().filter(may_have).collect();
         for summary in candidates {
             let backup = self.open(summary).await?;
             let facts = backup.as_ref().map_or(&*self.facts, |backup| &backup.facts);
             let parts = backup.as_ref().map_or(&summary.parts, |backup| &backup.parts);
-            if !parts.contains_key(&part) {
-                continue;
-            }
+            let Some(id) = stored_id(parts) else { continue };
             let copy_of = |id: &VolumeId| {
                 Some((Volume::clone(facts.volume(id)?), parts.get(&volume_part(id))?.clone()))
             };
@@ -90,7 +132,8 @@ impl Search {
                 backup: None,
             };
             if let Some(backup) = &backup
-                && self.facts.node(volume.node).is_none()
+                && self.facts.volume(present).is_none()
+                && (self.facts.node(volume.node).is_none() || self.facts.lost_volume(present).is_some())
                 && found.app.id == volume.app
             {
                 for machine in backup.machines_of(volume.node).await? {

@@ -12,7 +12,7 @@ fn nodes() -> [KnownNode; 3] {
 }
 
 fn in_iad() -> Needs<'static> {
-    Needs { region: Some("iad"), memory_mb: 512, ..Needs::default() }
+    Needs { region: Some("iad"), memory_mb: 512, disk_mb: 500, ..Needs::default() }
 }
 
 fn chosen(nodes: &[KnownNode], needs: &Needs<'_>) -> String {
@@ -22,7 +22,8 @@ fn chosen(nodes: &[KnownNode], needs: &Needs<'_>) -> String {
 #[test]
 fn emptiest_node_is_chosen_unless_something_speaks_against_it() {
     assert_eq!(chosen(&nodes(), &in_iad()), "iad-2");
-    let reasons: [fn(&mut KnownNode); 8] = [
+    let reasons: [fn(&mut KnownNode); 9] = [
+        |node| node.disk = Some(DiskReport { size_mb: 1_000, used_percent: 60 }),
         |node| node.is_alive = false,
         |node| node.is_draining = true,
         |node| node.has_trouble = true,
