@@ -4,6 +4,7 @@ pub(crate) mod key_file;
 mod restore;
 mod stores;
 mod verify;
+mod volumes;
 
 use anyhow::{Context as _, ensure};
 use clap::Subcommand;
@@ -48,6 +49,8 @@ pub(crate) enum BackupCommand {
     /// Lists backups
     #[command(visible_alias = "ls")]
     List(Source),
+    /// Lists the volumes in a backup
+    Volumes(volumes::VolumesArgs),
     /// Reads a backup through, and fails if a part of it is damaged
     Verify(VerifyArgs),
     /// Restores a backup into a new cluster, or volumes into this one
@@ -103,6 +106,7 @@ pub(crate) async fn run(command: BackupCommand, ctx: &Ctx) -> anyhow::Result<()>
             }
             if ctx.json { out::json(&backups) } else { table(&backups).print() }
         }
+        BackupCommand::Volumes(args) => volumes::run(args, &client, ctx).await,
         BackupCommand::Verify(args) => verify::run(args, &client, ctx).await,
         BackupCommand::Restore(args) => restore::run(args, &client, ctx).await,
         BackupCommand::Forget { volume, confirmed } => {

@@ -133,7 +133,7 @@ enum Verb {
     /// Clusters that you have logged in to: list, use, ca, dashboard
     #[command(subcommand, visible_alias = "contexts")]
     Context(login::ContextCommand),
-    /// Backups of the cluster: setup, create, list, verify, restore, forget
+    /// Backups of the cluster: setup, create, list, volumes, verify, restore, forget
     #[command(subcommand, visible_alias = "backups")]
     Backup(backup::BackupCommand),
     /// The collector of spans, logs and metrics: set, unset, status

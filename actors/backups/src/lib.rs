@@ -19,6 +19,7 @@
 mod archives;
 mod catalog;
 mod cipher;
+mod contents;
 mod create;
 mod directory;
 mod error;

@@ -6,7 +6,7 @@ use http::Method;
 use ipnet::IpNet;
 use skein_api_types::backups::{
     BACKUP_TIMEOUT, BackupJson, BackupPlanJson, BackupStore, RestoreBackup, RestoredJson, SetBackupPlan,
-    VerifiedJson, VerifyBackup,
+    StoredVolumeJson, VerifiedJson, VerifyBackup,
 };
 use skein_api_types::certificates::{CertificateDetail, CustomCertificate};
 use skein_api_types::ips::{AddedPool, ChangePool, PoolList, ReachJson};
@@ -99,6 +99,10 @@ impl Client {
 
     pub fn verify_backup(&self, request: &VerifyBackup) -> Call<VerifiedJson> {
         self.with_extra_time(BACKUP_TIMEOUT).post("/skein/v1/backups/verify", request)
+    }
+
+    pub fn stored_volumes(&self, request: &VerifyBackup) -> Call<Vec<StoredVolumeJson>> {
+        self.post("/skein/v1/backups/contents", request)
     }
 
     pub fn forget_lost_volume(&self, id: &VolumeId) -> Call<()> {

@@ -4,7 +4,7 @@ use std::fmt;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use skein_model::{AppName, MachineId, NodeName, ProcessGroup, VolumeId};
+use skein_model::{AppName, MachineId, NodeName, ProcessGroup, VolumeId, VolumeName};
 
 /// How long a backup or a restore may take.
 pub const BACKUP_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
@@ -103,6 +103,23 @@ pub struct BackupJson {
     /// What went wrong after the backup was made.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub warning: Option<String>,
+}
+
+/// A volume in a backup.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StoredVolumeJson {
+    pub id: VolumeId,
+    pub app: Option<AppName>,
+    pub name: Option<VolumeName>,
+    /// The Machine that had it. Known only with the key.
+    pub machine: Option<MachineId>,
+    pub size: u64,
+    /// The backup at whose time the files were copied.
+    pub backup: String,
+    /// Whether it was lost with a node, and is neither restored nor given up.
+    pub is_lost: bool,
+    /// Its id in the cluster, which a move changes. `None` if it is gone.
+    pub present_id: Option<VolumeId>,
 }
 
 /// The fields are those of [`RestoreBackup`].

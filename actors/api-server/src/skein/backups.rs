@@ -104,6 +104,18 @@ pub(super) async fn verify(
     }
 }
 
+pub(super) async fn contents(
+    State(state): State<ApiState>,
+    parts: Parts,
+    JsonBody(request): JsonBody<VerifyBackup>,
+) -> Result<Response, ApiError> {
+    let node = node_for(&state, request.store.as_ref())?;
+    match unless_here(&state, node, &parts, (&request, WRITE_TIMEOUT)).await? {
+        Some(response) => Ok(response),
+        None => Ok(ok(&state.node().backups.stored_volumes(request).await?)),
+    }
+}
+
 /// Gives up the volume of a removed node.
 pub(super) async fn forget(
     State(state): State<ApiState>,

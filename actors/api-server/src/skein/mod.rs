@@ -93,6 +93,7 @@ pub(super) fn routes() -> Vec<Route> {
         put("/skein/v1/backups/plan", Operator, backups::set_plan),
         post("/skein/v1/backups/search", Operator, backups::search),
         post("/skein/v1/backups/restore", Operator, backups::restore),
+        post("/skein/v1/backups/contents", Operator, backups::contents).reads(),
         post("/skein/v1/backups/verify", Operator, backups::verify),
         delete("/skein/v1/backups/volumes/{volume}", Operator, backups::forget),
         get("/skein/v1/links", Operator, faults::links).repairs(),
