@@ -18,7 +18,7 @@ use tokio::time::sleep;
 use ulid::Ulid;
 
 use super::process::Machine;
-use super::world::{APP, REGIONS, SharedWorld, World};
+use super::world::{APP, SharedWorld, World};
 
 #[derive(Clone)]
 pub(super) struct SimHost {
@@ -97,13 +97,10 @@ impl SimHost {
         sleep(Duration::from_millis(10 + self.world.below(100) as u64)).await;
     }
 
-    fn index_of(&self, name: &NodeName) -> usize {
-        self.world
-            .get()
-            .nodes
-            .iter()
-            .position(|node| node.name == *name)
-            .expect("invariant: no node is removed")
+    fn index_of(&self, name: &NodeName) -> Result<usize, FleetError> {
+        let number = self.current_facts().node_named(name).map(|node| node.number);
+        let index = self.world.get().nodes.iter().position(|node| Some(node.number) == number);
+        index.ok_or_else(|| FleetError::NotFound("node not found".to_owned()))
     }
 
     async fn call<T>(
@@ -111,7 +108,7 @@ impl SimHost {
         node: &NodeName,
         work: impl FnOnce(&mut World, usize) -> Result<T, FleetError>,
     ) -> Result<T, FleetError> {
-        let to = self.index_of(node);
+        let to = self.index_of(node)?;
         let caller = self.number();
         self.travel().await;
         let result = {
@@ -130,8 +127,7 @@ impl SimHost {
         if self.world.get().reaches(self.index, to) { result } else { Err(no_answer()) }
     }
 
-    fn new_volume(&self, id: &VolumeId, node: &NodeName, name: &str) -> Command {
-        let index = self.index_of(node);
+    pub(super) fn new_volume(&self, id: &VolumeId, index: usize, name: &str) -> Command {
         let volume = Volume {
             id: id.clone(),
             app: APP,
@@ -180,12 +176,15 @@ impl Fleet for SimHost {
     }
 
     async fn nodes(&self) -> Result<Vec<KnownNode>, FleetError> {
+        let facts = self.current_facts();
         let world = self.world.get();
-        let known = world.nodes.iter().enumerate().map(|(index, node)| KnownNode {
+        let members = world.nodes.iter().enumerate().filter(|(_, node)| facts.node(node.number).is_some());
+        let known = members.map(|(index, node)| KnownNode {
             is_alive: world.seems_alive(self.index, index),
             is_draining: node.is_draining,
             machines: node.machines.len(),
-            ..KnownNode::new(node.name.clone(), REGIONS[index])
+            room: Some(node.room),
+            ..KnownNode::new(node.name.clone(), &node.region)
         });
         Ok(known.collect())
     }
@@ -218,11 +217,15 @@ impl Fleet for SimHost {
             if let Ok(existing) = own(world, node, id) {
                 return Ok(existing.json.clone());
             }
+            // A Machine has to follow its volume.
+            if launch.config.mounts.is_empty() {
+                world.expect_room(node, id);
+            }
             let created_at = format!("{:012}", world.now_ms());
             let json = MachineJson {
                 node: Some(name.clone()),
                 created_at,
-                ..skein_testing::machine(id, REGIONS[node], Default::default())
+                ..skein_testing::machine(id, &world.nodes[node].region, Default::default())
             };
             configure(world, node, Machine::new(json), launch)
         })
@@ -245,7 +248,7 @@ impl Fleet for SimHost {
     async fn order(&self, id: MachineId, node: &NodeName, order: Order) -> Result<(), FleetError> {
         match self.call(node, |world, node| obey(world, node, id, order)).await {
             Err(FleetError::Unavailable(_)) if order == Order::Destroy => {
-                let node = Self { index: self.index_of(node), ..self.clone() }.number();
+                let node = Self { index: self.index_of(node)?, ..self.clone() }.number();
                 let deferred = Deferred {
                     id: Ulid(self.random().into()),
                     machine: id,
@@ -265,7 +268,9 @@ impl Fleet for SimHost {
         node: &NodeName,
         mount: &GroupMount,
     ) -> Result<VolumeId, FleetError> {
-        self.propose(self.new_volume(id, node, &mount.source)).await.map(|()| id.clone())
+        let index = self.index_of(node)?;
+        self.world.get().expect_room(index, id);
+        self.propose(self.new_volume(id, index, &mount.source)).await.map(|()| id.clone())
     }
 
     async fn spread(&self) -> Result<(), FleetError> {
@@ -367,7 +372,7 @@ impl Host for SimHost {
         node: &NodeName,
     ) -> Result<(), FleetError> {
         let original = self.current_facts().volume(from).cloned().ok_or_else(no_answer)?;
-        let command = self.new_volume(to, node, original.name.as_str());
+        let command = self.new_volume(to, self.index_of(node)?, original.name.as_str());
         let copy = |world: &mut World, node: usize| {
             if world.nodes[node].away_ms.is_some() {
                 return Err(no_answer());

@@ -2,10 +2,13 @@
 
 use serde_json::{Value, json};
 use skein_model::machine::{MachineEvent, MachineJson, MachineState};
+use skein_releases::Role;
 
 /// The value of a variable or a secret with which a process crashes.
 pub(super) const BAD: &str = "bad";
 const STEP_MS: u64 = 200;
+/// How long a release command runs.
+const COMMAND_MS: u64 = 5_000;
 const MAX_CRASHES: u32 = 3;
 const MAX_EVENTS: usize = 10;
 
@@ -32,6 +35,10 @@ impl Machine {
 
     pub(super) fn is_healthy(&self) -> bool {
         self.json.state == MachineState::Started && self.code() != BAD && self.secret != BAD
+    }
+
+    fn is_command(&self) -> bool {
+        Role::of(&self.json.config) == Role::Command
     }
 
     pub(super) fn runs(&self) -> bool {
@@ -75,6 +82,9 @@ impl Machine {
                 MachineState::Starting
             } else if self.json.state == MachineState::Starting {
                 MachineState::Started
+            } else if self.json.state == MachineState::Started && self.is_command() {
+                exit = Some(json!({"exit_event": {"exit_code": 0}}));
+                MachineState::Stopped
             } else if self.json.state == MachineState::Started {
                 self.crashes += 1;
                 exit =
@@ -90,7 +100,13 @@ impl Machine {
                 exit,
                 self.due_ms,
             );
-            self.due_ms = if self.is_healthy() || is_stopped { u64::MAX } else { self.due_ms + STEP_MS };
+            self.due_ms = if self.is_healthy() && self.is_command() {
+                self.due_ms + COMMAND_MS
+            } else if self.is_healthy() || is_stopped {
+                u64::MAX
+            } else {
+                self.due_ms + STEP_MS
+            };
         }
     }
 }

@@ -10,13 +10,13 @@ use super::expected::{DATABASE, Expected};
 use super::process::BAD;
 use super::world::{APP, REGIONS, SharedWorld};
 
-const WAIT_TIMEOUT: GoDuration = GoDuration(std::time::Duration::from_secs(15));
+pub(super) const WAIT_TIMEOUT: GoDuration = GoDuration(std::time::Duration::from_secs(15));
 
-fn name<T: std::str::FromStr<Err: std::fmt::Debug>>(text: &str) -> T {
+pub(super) fn name<T: std::str::FromStr<Err: std::fmt::Debug>>(text: &str) -> T {
     text.parse().expect("invariant: a valid name")
 }
 
-fn group(group_name: &str, code: &str) -> (ProcessGroup, Group) {
+pub(super) fn group(group_name: &str, code: &str) -> (ProcessGroup, Group) {
     let mut group = Group::default();
     group.config.init.exec = vec!["app".to_owned()];
     group.config.env.insert("CODE".to_owned(), code.to_owned());
@@ -83,7 +83,7 @@ pub(super) fn command(world: &SharedWorld, expected: &Expected, turn: usize) -> 
         }
         8 | 9 => {
             let to = expected.earlier.keys().nth(world.below(expected.earlier.len())).copied();
-            ("rollback", Change::Rollback { to, strategy: None, may_replace_volumes: false })
+            ("rollback", Change::Rollback { to, strategy: None, may_replace_volumes: true })
         }
         10 => {
             let from = world.below(2);

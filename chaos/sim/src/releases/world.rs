@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use skein_entropy::Entropy;
-use skein_model::facts::{Command, Facts, NEWEST_LEVEL, Proposal, Refusal};
+use skein_model::facts::{self, Command, Facts, NEWEST_LEVEL, Proposal, Refusal};
 use skein_model::machine::{MachineJson, MachineState};
+use skein_model::room::{DiskRoom, Room};
 use skein_model::{AppId, MachineId, NodeName, NodeNumber, Random as _, VolumeId};
 use skein_testing as testing;
 use tokio::sync::watch;
@@ -16,6 +17,7 @@ use super::process::Machine;
 
 pub(super) const APP: AppId = AppId(Ulid(7));
 pub(super) const REGIONS: [&str; 4] = ["iad", "iad", "lhr", "nrt"];
+pub(super) const ROOMY: Room = Room { disk: DiskRoom::Enough, memory_mb: 4_096, available_mb: 2_048 };
 /// The time until gossip calls a node dead.
 const DETECTION_MS: u64 = 2_000;
 
@@ -30,6 +32,32 @@ pub(super) struct Node {
     /// Since when it is cut off or dead.
     pub(super) away_ms: Option<u64>,
     pub(super) is_draining: bool,
+    pub(super) region: String,
+    pub(super) room: Room,
+    /// It stays in the list, and is away for ever.
+    pub(super) is_removed: bool,
+}
+
+impl Node {
+    fn new(node: &facts::Node, facts: &Facts) -> Self {
+        Self {
+            number: node.number,
+            name: node.name.clone(),
+            machines: BTreeMap::new(),
+            gossiped: Vec::new(),
+            facts: watch::Sender::new((0, Arc::new(facts.clone()))),
+            changes: watch::Sender::new(()),
+            away_ms: None,
+            is_draining: false,
+            region: node.region.to_string(),
+            room: ROOMY,
+            is_removed: false,
+        }
+    }
+
+    pub(super) fn has_room(&self) -> bool {
+        !self.is_removed && self.room == ROOMY
+    }
 }
 
 pub(super) struct World {
@@ -39,6 +67,8 @@ pub(super) struct World {
     /// The volume whose files each copy has.
     pub(super) originals: BTreeMap<VolumeId, VolumeId>,
     pub(super) log: Vec<String>,
+    /// The first thing that a node was asked for and must never be.
+    pub(super) violation: Option<String>,
     began: Instant,
     applied: u64,
 }
@@ -61,22 +91,14 @@ impl SharedWorld {
         let joins =
             REGIONS.iter().zip(1..).map(|(region, key)| testing::add_node([0; 32], region, [key; 32]));
         let facts = testing::state(first.into_iter().chain(joins));
-        let nodes = facts.nodes().map(|node| Node {
-            number: node.number,
-            name: node.name.clone(),
-            machines: BTreeMap::new(),
-            gossiped: Vec::new(),
-            facts: watch::Sender::new((0, Arc::new(facts.clone()))),
-            changes: watch::Sender::new(()),
-            away_ms: None,
-            is_draining: false,
-        });
+        let nodes = facts.nodes().map(|node| Node::new(node, &facts));
         Self(Arc::new(Mutex::new(World {
             nodes: nodes.collect(),
             facts,
             entropy: Entropy::seeded(seed),
             originals: BTreeMap::new(),
             log: Vec::new(),
+            violation: None,
             began: Instant::now(),
             applied: 100,
         })))
@@ -120,6 +142,36 @@ impl World {
             .0;
         self.replicate();
         outcome.map(drop)
+    }
+
+    /// Returns its index. It gets the name of a removed node if one is free.
+    pub(super) fn add_node(&mut self, region: &str) -> Result<usize, Refusal> {
+        let index = self.nodes.len();
+        self.apply(testing::add_node([0; 32], region, [index as u8 + 1; 32]))?;
+        self.nodes.extend(self.facts.nodes().last().map(|node| Node::new(node, &self.facts)));
+        Ok(index)
+    }
+
+    pub(super) fn remove_node(&mut self, index: usize) -> Result<(), Refusal> {
+        let node = &mut self.nodes[index];
+        node.is_removed = true;
+        node.away_ms = Some(0);
+        node.machines.clear();
+        node.gossiped.clear();
+        let number = node.number;
+        self.note(format!("node {} is removed", index + 1));
+        self.apply(Command::RemoveNode { number })
+    }
+
+    /// The indexes of the nodes that were not removed.
+    pub(super) fn members(&self) -> Vec<usize> {
+        (0..self.nodes.len()).filter(|index| !self.nodes[*index].is_removed).collect()
+    }
+
+    pub(super) fn expect_room(&mut self, node: usize, what: impl std::fmt::Display) {
+        if self.nodes[node].room != ROOMY {
+            self.violation.get_or_insert(format!("the full node {} gets {what}", node + 1));
+        }
     }
 
     pub(super) fn replicate(&self) {
