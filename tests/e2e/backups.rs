@@ -57,7 +57,7 @@ fn packs(store: &Path) -> Vec<PathBuf> {
 }
 
 /// Sets backups up, and returns the file with their key.
-fn set_up(cluster: &Cluster, store: &str, options: &[&str]) -> String {
+pub(crate) fn set_up(cluster: &Cluster, store: &str, options: &[&str]) -> String {
     let result = cluster.skein(&[&["backup", "setup", "--to", store, "--node", "iad-1"], options].concat());
     let key = result
         .stderr

@@ -53,6 +53,7 @@ mod queue;
 mod readiness;
 mod released;
 mod releases;
+mod replaced_servers;
 mod restarts;
 mod restored_cluster_store;
 mod revocation;

@@ -68,6 +68,18 @@ fn volume_leaves_its_machine_only_with_consent_and_returns_with_a_rollback() {
 }
 
 #[test]
+fn failed_deploy_returns_to_the_machine_as_it_was_changed_by_hand() {
+    require!(root);
+    let app = server(App::new("tuned"));
+    deploy(&app, "-e VERSION=1").expect_success();
+    app.skein(&["machines", "update", &app.machine(), "-e", "KEY=by-hand", "--yes"]).expect_success();
+
+    deploy(&app, "-e VERSION=2 -e FAULT=at-once --strategy immediate").refused();
+
+    assert_eq!(app.page(), "1by-hand");
+}
+
+#[test]
 fn deploy_reaches_what_was_named() {
     let app = App::of(Cluster::shared(&["--regions", "iad,lhr", "--no-demo"]), "named");
     app.write("fly.toml", "app = 'named'\nprimary_region = 'cdg'\nbuild.image = 'skein/hello'\nhttp_service.internal_port = 8080");

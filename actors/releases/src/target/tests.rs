@@ -1,7 +1,7 @@
 use serde_json::{Value, json};
 use skein_api_types::releases::Strategy;
 use skein_model::facts::{
-    Command, KEPT_RELEASES, NEWEST_LEVEL, ReleaseStatus, Secret, SecretsChange, Volume,
+    Command, Deferred, Facts, KEPT_RELEASES, NEWEST_LEVEL, ReleaseStatus, Secret, SecretsChange, Volume, Work,
 };
 use skein_model::machine::MachineState;
 
@@ -166,5 +166,87 @@ fn release_is_either_committed_or_cancelled() {
             [first, second, first].map(|command| app.apply(command.clone()).is_ok()),
             [true, false, true]
         );
+    }
+}
+
+fn rollback(is_confirmed: bool) -> Value {
+    json!({"kind": "rollback", "may_replace_volumes": is_confirmed})
+}
+
+#[test]
+fn rollback_to_no_machines_needs_consent_and_names_the_last_release_with_some() {
+    let mut app = App::new();
+    for change in [deploy("app", "", Value::Null), scale(0), deploy("app", "", Value::Null)] {
+        app.release(change).unwrap();
+    }
+    let error = app.release(rollback(false)).unwrap_err();
+    assert!(matches!(error, TargetError::RollbackLoses { to: 2, harmless: Some(1), .. }), "{error}");
+    assert_eq!(app.release(rollback(true)).unwrap().wanted(), []);
+}
+
+#[test]
+fn rollback_warns_of_the_port_that_it_closes() {
+    let mut app = App::new();
+    for ports in [json!([{"port": 80}]), json!([{"port": 80}, {"port": 5432}])] {
+        let mut change = deploy("app", "", Value::Null);
+        change["groups"]["app"]["config"]["services"][0]["ports"] = ports;
+        app.release(change).unwrap();
+    }
+    assert_eq!(
+        app.release(rollback(false)).unwrap().notes,
+        ["warning: this rollback closes the port 5432/tcp"]
+    );
+}
+
+#[test]
+fn volume_that_was_replaced_is_not_used_again_after_any_number_of_releases() {
+    let mut app = with_volume();
+    let damaged = Volume::clone(app.facts.volumes_of(APP).next().unwrap());
+    let restored = VolumeId::generate(1 << 40, &mut skein_entropy::Entropy::seeded(1));
+    app.apply(Command::PutVolume { volume: Volume { id: restored.clone(), ..damaged.clone() } }).unwrap();
+    app.release(json!({"kind": "exchange", "machine": app.machines[0].id, "volumes": [restored]})).unwrap();
+    app.release(scale(0)).unwrap();
+    for _ in 0..2 * KEPT_RELEASES {
+        app.release(json!({"kind": "restart"})).unwrap();
+    }
+
+    app.release(scale(4)).unwrap();
+
+    assert!(app.mounts().contains_key(restored.as_str()) && !app.mounts().contains_key(damaged.id.as_str()));
+}
+
+fn remove_lhr(app: &mut App) {
+    app.apply(Command::RemoveNode { number: skein_model::NodeNumber(2) }).unwrap();
+    app.machines.clear();
+}
+
+#[test]
+fn lost_volume_is_replaced_by_an_empty_one_only_with_consent() {
+    let mut app = with_volume();
+    remove_lhr(&mut app);
+    assert!(matches!(app.release(json!({"kind": "replace"})), Err(TargetError::NothingToReplace)));
+    let in_iad = |is_confirmed| {
+        deploy("app", "data", json!({"regions": ["iad"], "may_replace_volumes": is_confirmed}))
+    };
+    assert!(matches!(app.release(in_iad(false)), Err(TargetError::VolumeLost(_))));
+    assert_eq!(app.release(in_iad(true)).unwrap().settled.len(), 1);
+}
+
+#[test]
+fn machine_that_was_destroyed_on_a_dead_node_is_not_missing_and_none_is_below_level_5() {
+    for (level, expected) in [(NEWEST_LEVEL, 1), (4, 0)] {
+        let mut app = App::at_level(level);
+        app.release(deploy("app", "", json!({"regions": ["lhr", "lhr"]}))).unwrap();
+        let deferred = Deferred {
+            id: ulid::Ulid(1),
+            machine: app.machines[0].id,
+            app: APP,
+            node: skein_model::NodeNumber(2),
+            work: Work::Destroy,
+        };
+        app.apply(Command::Defer { deferred }).unwrap();
+        remove_lhr(&mut app);
+        assert_eq!(crate::missing(&app.facts, APP).unwrap().machines.len(), expected);
+        assert_eq!(Facts::from_facts(app.facts.facts()), app.facts);
     }
 }
