@@ -111,7 +111,7 @@ testbed regions="iad,lhr,nrt" *args:
 sim *args:
     cargo run --locked --quiet -p skein-sim -- run "$@"
 
-# 1,000 seeds of random releases while nodes fail.
+# 1,000 seeds of random releases while nodes fail, fill up, leave and join.
 sim-releases *args:
     cargo run --locked --quiet -p skein-sim -- releases "$@"
 
