@@ -33,6 +33,7 @@ fn closed_ports_are_named_at_once_and_servers_leave_with_or_without_their_data()
 
     assert!(second.host.sh("skein status").expect_success().contains("iad-1"));
     second.host.sh("skein ssh console -a web -C 'sleep 3'").expect_success();
+    second.host.sh("skein secrets set -a web COLOUR=green").expect_success();
     assert!(second.host.sh("sudo -u guest skein status").refused().contains("as root"));
 
     world.refused("skein server remove iad-1", &["loses the volumes", "--yes"]);
