@@ -53,7 +53,12 @@ impl Fleet for ApiFleet {
             volumes => volumes.map_err(failure)?,
         };
         let known = volumes.into_iter().filter_map(|volume| {
-            Some(KnownVolume { id: volume.id, name: volume.name.to_string(), node: volume.zone? })
+            Some(KnownVolume {
+                id: volume.id,
+                name: volume.name.to_string(),
+                node: volume.zone?,
+                earlier_ids: Vec::new(),
+            })
         });
         Ok(known.collect())
     }

@@ -16,6 +16,8 @@ pub struct KnownVolume {
     pub id: VolumeId,
     pub name: String,
     pub node: NodeName,
+    /// Those from before its moves, which earlier releases have recorded.
+    pub earlier_ids: Vec<VolumeId>,
 }
 
 impl KnownVolume {
@@ -25,6 +27,7 @@ impl KnownVolume {
             Some(Self {
                 id: volume.id.clone(),
                 name: volume.name.to_string(),
+                earlier_ids: facts.ids_of_volume(&volume.id).skip(1).cloned().collect(),
                 node: facts.node(volume.node)?.name.clone(),
             })
         });
@@ -74,6 +77,15 @@ impl Inventory {
 
     pub(crate) fn volume(&self, id: &VolumeId) -> Option<&KnownVolume> {
         self.volumes.iter().find(|volume| volume.id == *id)
+    }
+
+    /// The id that a volume has after its moves.
+    pub(crate) fn present_id(&self, id: &VolumeId) -> VolumeId {
+        self.volumes
+            .iter()
+            .find(|volume| volume.earlier_ids.contains(id))
+            .map_or(id, |volume| &volume.id)
+            .clone()
     }
 
     pub(crate) fn node(&self, name: &NodeName) -> Option<&KnownNode> {

@@ -12,8 +12,9 @@ mod warnings;
 use std::collections::BTreeSet;
 
 use skein_api_types::releases::{Assignment, Change, Group, GroupMount, Groups, Scope, Target, find};
-use skein_model::VolumeId;
+use skein_model::facts::Facts;
 use skein_model::machine::MachineJson;
+use skein_model::{AppId, VolumeId};
 
 use self::counts::counts;
 pub use self::draft::SCALED_KEY;
@@ -22,7 +23,7 @@ use self::draft::unchecked_target;
 pub(crate) use self::planned_machines::PlannedMachines;
 pub use self::volumes::VolumeChange;
 use crate::error::TargetError;
-use crate::history::{History, Sources};
+use crate::history::{History, Sources, UnreadableRelease};
 use crate::inventory::Inventory;
 use crate::machine::{Role, exists, stamped};
 
@@ -86,8 +87,9 @@ fn last_harmless_rollback(number: u32, history: &History, inventory: &Inventory)
 }
 
 /// The volumes in whose place their Machines have got others.
-pub fn replaced_volumes(history: &History) -> BTreeSet<VolumeId> {
-    volume_uses::VolumeUses::of(history, &[]).replaced
+pub fn replaced_volumes(facts: &Facts, app: AppId) -> Result<BTreeSet<VolumeId>, UnreadableRelease> {
+    Ok(volume_uses::VolumeUses::of(&History::of(facts, app)?, &[], |id| facts.present_id(id).clone())
+        .replaced)
 }
 
 /// Below format level 4 a release records numbers of Machines. Returns Machines that fit them, from the present ones.

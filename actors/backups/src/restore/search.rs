@@ -6,7 +6,6 @@ use std::sync::Arc;
 use skein_machine::ExportedMachine;
 use skein_model::facts::{App, Facts, Volume};
 use skein_model::{AppId, AppName, VolumeId};
-use skein_releases::history::History;
 use skein_releases::target::replaced_volumes;
 
 use crate::catalog::{Object, Parts, Summary, volume_part};
@@ -42,8 +41,7 @@ impl AppVolumes {
 }
 
 fn replaced(facts: &Facts, app: AppId) -> Result<BTreeSet<VolumeId>, BackupError> {
-    let history = History::of(facts, app).map_err(|error| BackupError::Invalid(error.to_string()))?;
-    Ok(replaced_volumes(&history))
+    replaced_volumes(facts, app).map_err(|error| BackupError::Invalid(error.to_string()))
 }
 
 /// The volumes that no Machine had at the time of a backup, while one had another of the same name.

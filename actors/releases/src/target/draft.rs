@@ -156,6 +156,9 @@ impl Draft<'_> {
         self.target.options.return_to_usual_pace();
         self.target.options.strategy = strategy.unwrap_or(self.target.options.strategy);
         if let Some(mut earlier) = earlier {
+            for volume in earlier.iter_mut().flat_map(|machine| machine.volumes.values_mut()) {
+                *volume = self.planned_machines.inventory.present_id(volume);
+            }
             let is_partial = self.base.is_partial();
             for machine in
                 earlier.iter_mut().filter(|machine| machine.version == self.base.version || !is_partial)

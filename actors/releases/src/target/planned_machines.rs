@@ -47,7 +47,7 @@ impl<'a> PlannedMachines<'a> {
         let all = machines.iter().chain(inventory.machines.iter().map(|seen| &seen.actual));
         let holders =
             all.flat_map(|machine| machine.volumes.values().map(|id| (id.clone(), machine.id))).collect();
-        let mut uses = VolumeUses::of(history, &machines);
+        let mut uses = VolumeUses::of(history, &machines, |id| inventory.present_id(id));
         uses.replaced.retain(|volume| inventory.volume(volume).is_some());
         let nodes = inventory.nodes.clone();
         Self { machines, inventory, entropy: Entropy::seeded(seed), nodes, holders, uses }

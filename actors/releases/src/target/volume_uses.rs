@@ -23,12 +23,16 @@ pub(super) struct VolumeUses {
 }
 
 impl VolumeUses {
-    /// `present` are the Machines that the app has now.
-    pub(super) fn of(history: &History, present: &[Assignment]) -> Self {
+    /// `present` are the Machines that the app has now. `present_id` follows a volume through its moves.
+    pub(super) fn of(
+        history: &History,
+        present: &[Assignment],
+        present_id: impl Fn(&VolumeId) -> VolumeId,
+    ) -> Self {
         let mut uses = Self::default();
         let mut newest = BTreeMap::new();
         for machine in present {
-            newest.extend(machine.volumes.iter().map(|(name, volume)| ((machine.id, name), volume)));
+            newest.extend(machine.volumes.iter().map(|(name, volume)| ((machine.id, name), volume.clone())));
         }
         for entry in history.0.iter().rev() {
             let reported = entry.mounts.iter().map(|(machine, volumes)| (*machine, volumes));
@@ -39,7 +43,9 @@ impl VolumeUses {
                 .map(|machine| (machine.id, &machine.volumes));
             for (machine, volumes) in reported.chain(recorded) {
                 for (name, volume) in volumes {
-                    let is_replaced = *newest.entry((machine, name)).or_insert(volume) != volume;
+                    let volume = &present_id(volume);
+                    let is_replaced =
+                        newest.entry((machine, name)).or_insert_with(|| volume.clone()) != volume;
                     if !uses.last.contains_key(volume) {
                         uses.last.insert(volume.clone(), LastUse { machine, age: uses.last.len() });
                         uses.replaced.extend(is_replaced.then(|| volume.clone()));
@@ -47,9 +53,13 @@ impl VolumeUses {
                 }
             }
             // The release that has replaced them may not be kept any more.
-            let unused_since =
-                entry.target.replaced_volumes.iter().filter(|volume| !uses.last.contains_key(*volume));
-            uses.replaced.extend(unused_since.cloned());
+            let unused_since = entry
+                .target
+                .replaced_volumes
+                .iter()
+                .map(&present_id)
+                .filter(|volume| !uses.last.contains_key(volume));
+            uses.replaced.extend(unused_since);
         }
         uses.replaced.retain(|volume| present.iter().all(|machine| !machine.has_volume(volume)));
         uses
