@@ -12,6 +12,7 @@ use skein_model::NodeNumber;
 use skein_model::key::NodeRecord;
 use skein_model::suspicion::Proximity as _;
 use skein_model::wire::NodeVersions;
+use skein_routing::balance::SLOW_ROUND_TRIP;
 use skein_storage::cluster_store::ClusterStore;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -20,8 +21,6 @@ use tokio::time::Instant;
 const BYSTANDER_TIME: Duration = Duration::from_secs(2);
 /// The same for a node that was late the last time.
 const LAGGARD_TIME: Duration = Duration::from_millis(200);
-/// A bystander with a longer round trip is not waited for. Those between continents are shorter.
-const SLOW_ROUND_TRIP: Duration = Duration::from_millis(400);
 
 #[derive(Debug, thiserror::Error)]
 pub enum ConvergenceError {
@@ -78,8 +77,8 @@ impl Convergence {
         Ok(())
     }
 
-    /// A barrier for what the `involved` nodes know. The other nodes only pass requests on, and try again when a Machine
-    /// refuses one, so slow ones are not waited for. Returns those that were late, which are the next `laggards`.
+    /// A barrier for what the `involved` nodes know. The other nodes only pass requests on, and hold those for which
+    /// they know no Machine yet, so slow ones are not waited for. Returns those that were late, which are the next `laggards`.
     pub(crate) async fn barrier_among(
         &self,
         own: NodeVersions,

@@ -35,6 +35,9 @@ use smallvec::SmallVec;
 
 use crate::estimate::Estimates;
 
+/// A link with a round trip of this length is slow. Those between continents are shorter.
+pub const SLOW_ROUND_TRIP: Duration = Duration::from_millis(400);
+
 /// Round trips that differ by at most this much count as equal inside a region.
 pub const EQUAL_RTT: Duration = Duration::from_millis(5);
 

@@ -7,11 +7,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use skein_model::cluster_view::{AppView, ClusterView};
+use skein_model::suspicion::Proximity as _;
 
 use crate::proxy::hosts;
 use crate::proxy::state::ProxyState;
 
-/// The longest time that a client waits.
+/// The longest time that a client waits, beside the round trips of two attempts over the slowest link.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Whether the app has a Machine on a live node whose ports are not known yet.
@@ -48,8 +49,14 @@ pub(crate) async fn wait_while(
     is_pending: impl Fn(&ClusterView) -> bool,
 ) -> Arc<ClusterView> {
     let mut versions = state.reader.watch();
+    let current = state.reader.load();
+    if !is_pending(&current) {
+        return current;
+    }
     let settled = async { while is_pending(&state.reader.load()) && versions.changed().await.is_ok() {} };
+    let slowest =
+        current.nodes.iter().filter(|(_, node)| node.alive).map(|(number, _)| state.peers.rtt(*number)).max();
     // After the timeout, the current cluster view decides.
-    let _out_of_time = tokio::time::timeout(TIMEOUT, settled).await;
+    let _out_of_time = tokio::time::timeout(TIMEOUT + 2 * slowest.unwrap_or_default(), settled).await;
     state.reader.load()
 }

@@ -13,10 +13,13 @@ use super::step::Choice;
 use super::{Cause, Routing, RoutingError, Wait};
 use crate::autostop::wake;
 use crate::autostop::wake::{StartDecision, WaitHistory, WakeContext, WakeRequest};
-use crate::balance::{Candidate, PassedOver, Pick, Verdict};
+use crate::balance::{Candidate, PassedOver, Pick, SLOW_ROUND_TRIP, Verdict};
 use crate::{balance, queue};
 
 const RESTART_PAUSE: Duration = Duration::from_millis(20);
+const NEWS_PAUSE: Duration = Duration::from_millis(100);
+/// Enough for a refusal, for gossip, and for two attempts to fetch a configuration.
+const NEWS_ROUND_TRIPS: u32 = 6;
 
 impl<S: EdgeResources> Routing<S> {
     /// Makes one routing decision from the current cluster view, and requests the start of a Machine if one is needed.
@@ -89,8 +92,28 @@ impl<S: EdgeResources> Routing<S> {
         if !pick.candidate.suspect || !inputs.proximity.is_restarting(pick.candidate.machine.node) {
             return None;
         }
+        self.pause_within_deadline(RESTART_PAUSE, inputs)
+    }
+
+    /// A release does not wait for an edge behind a slow link. While that edge sees the app's Machines change, a request
+    /// that finds none waits for the rest of the news.
+    fn awaits_news(&self, inputs: &RoutingInputs<'_, S>) -> bool {
+        let RoutingInputs { cluster_view, proximity, now, now_ms, .. } = *inputs;
+        let Some(app) = cluster_view.apps.get(&self.route.app) else { return false };
+        let waited = now.saturating_duration_since(self.arrival.began_at);
+        cluster_view.cluster_store.latest_release(self.route.app).is_some()
+            && app.machines.values().any(|machine| {
+                let rtt = proximity.rtt(machine.node);
+                let window = rtt * NEWS_ROUND_TRIPS;
+                let is_changing = Duration::from_millis(now_ms.saturating_sub(machine.seen_ms)) < window
+                    || self.refusals.machines.contains(&machine.record.id);
+                rtt >= SLOW_ROUND_TRIP && is_changing && waited < window
+            })
+    }
+
+    fn pause_within_deadline(&self, pause: Duration, inputs: &RoutingInputs<'_, S>) -> Option<Duration> {
         let until = self.replay_until().map_or(self.deadline(), |until| until.min(self.deadline()));
-        (until > inputs.now).then(|| RESTART_PAUSE.min(until - inputs.now))
+        (until > inputs.now).then(|| pause.min(until - inputs.now))
     }
 
     /// Whether to send the request to the picked Machine. A Machine that seems to have room is always tried. One that
@@ -121,6 +144,12 @@ impl<S: EdgeResources> Routing<S> {
             || self.retry_without_relay();
         if can_try_more {
             return Choice::Reconsider;
+        }
+        if matches!(code, ErrorCode::PR01 | ErrorCode::PR02)
+            && self.awaits_news(inputs)
+            && let Some(pause) = self.pause_within_deadline(NEWS_PAUSE, inputs)
+        {
+            return Choice::Wait(Wait::Pause(pause));
         }
         // No Machine is available (PR01) although the request waited for a start, so the start has failed (PM03).
         let has_start_failed = code == ErrorCode::PR01 && self.waiting.history.waited_for_start;

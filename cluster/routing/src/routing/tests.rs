@@ -4,11 +4,12 @@ use std::sync::{Arc, LazyLock};
 use http::HeaderMap;
 use proptest::prelude::*;
 use skein_model::cluster_view::{ClusterView, MachineView};
-use skein_model::facts::App;
+use skein_model::facts::{App, Fact, Facts, Release, ReleaseStatus};
 use skein_model::id::{NetworkId, OrgId};
 use skein_model::machine::MachineConfig;
 use skein_model::random::Seed;
 use skein_model::region::Regions;
+use skein_model::suspicion::Proximity;
 use skein_model::wire::RefuseReason;
 use skein_testing as testing;
 use ulid::Ulid;
@@ -470,4 +471,45 @@ proptest! {
         prop_assert!(tried.len() <= machines);
         prop_assert!(test.next_machine().is_err());
     }
+}
+
+#[test]
+fn edge_behind_a_slow_link_waits_a_few_round_trips_for_the_news_of_a_release() {
+    struct Slow;
+    impl Proximity for Slow {
+        fn rtt(&self, _: NodeNumber) -> Duration {
+            Duration::from_secs(1)
+        }
+        fn suspect(&self, _: NodeNumber) -> bool {
+            false
+        }
+    }
+    let release = Release {
+        app: APP,
+        number: 1,
+        status: ReleaseStatus::Running,
+        driver: NodeNumber(1),
+        created_ms: 0,
+        who: String::new(),
+        by_operator: true,
+        description: String::new(),
+        target: Vec::new(),
+        images: Vec::new(),
+        machines: Default::default(),
+        log: Vec::new(),
+        error: None,
+    };
+    let waits = |proximity: &(dyn Proximity + Sync), seconds| {
+        let Test { edge, mut cluster_view, regions, mut rng, now, mut routing } = Test::plain(&["iad"]);
+        cluster_view.cluster_store = Arc::new(Facts::from_facts([Fact::Release(release.clone())]));
+        let unconfigured = MachineView { config: None, ..MachineView::clone(&machine(1, "iad")) };
+        let app = Arc::make_mut(cluster_view.apps.get_mut(&APP).unwrap());
+        app.machines.insert((unconfigured.record.id, unconfigured.node), Arc::new(unconfigured));
+        let inputs = RoutingInputs {
+            proximity,
+            ..inputs(&edge, &cluster_view, &regions, now + Duration::from_secs(seconds))
+        };
+        matches!(routing.next(&inputs, &mut rng), Step::Wait(_))
+    };
+    assert_eq!([waits(&Slow, 5), waits(&Slow, 7), waits(&AllNear, 0)], [true, false, false]);
 }
