@@ -155,3 +155,12 @@ fn certificate_is_renewed_in_the_last_third_of_its_lifetime() {
     cached.not_after_ms -= 20 * 24 * 3600 * 1000;
     assert!(!cached.is_fresh());
 }
+
+#[test]
+fn certificate_from_a_clock_that_was_ahead_is_issued_again() {
+    let certificates = LocalCertificates::new(DataKey::generate());
+    let mut issued = certificates.load_key(ServerCertificate::self_signed().unwrap()).unwrap();
+    assert!(issued.is_fresh());
+    issued.issued_ms += 30 * 24 * 3_600_000;
+    assert!(!issued.is_fresh());
+}
