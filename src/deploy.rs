@@ -160,11 +160,13 @@ async fn plan_and_deploy(client: &Client, deploy: Deploy) -> anyhow::Result<Outc
         config.metadata.insert(DEPLOYMENT_KEY.to_owned(), deployment.to_string());
     }
     let fleet = ApiFleet::new(client, &app);
-    let inventory = fleet.inventory(&existing.machines).await?;
+    let mut inventory = fleet.inventory(&existing.machines).await?;
+    inventory.missing = status.missing.get(&app).cloned().unwrap_or_default();
     let is_member = |machine: &&MachineJson| !Role::of(&machine.config).is_temporary();
     // An app that was made private must not get public addresses because its Machines are out of sight.
-    let is_first_deploy =
-        existing.machines.iter().find(is_member).is_none() && existing.unknown_nodes.is_empty();
+    let is_first_deploy = existing.machines.iter().find(is_member).is_none()
+        && existing.unknown_nodes.is_empty()
+        && inventory.missing.machines.is_empty();
     let new_addresses =
         plan_addresses(client, &app, &contents.configs, deploy.flycast, is_first_deploy).await?;
 
