@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use skein_api_types::releases::{Assignment, LostVolumeJson, MissingJson, Target, find};
+use skein_api_types::releases::{Assignment, Condition, LostVolumeJson, MissingJson, Target, find};
 use skein_model::{MachineId, NodeName};
 
 use super::planned_machines::PlannedMachines;
@@ -24,7 +24,14 @@ impl PlannedMachines<'_> {
         let missing = self.inventory.missing.machines.iter();
         let missing = missing
             .map(|machine| Assignment { version: version.unwrap_or(machine.version), ..machine.clone() });
-        let on_node = self.machines.iter().filter(|machine| Some(&machine.node) == leaving).cloned();
+        // The successor of a Machine that fails already would fail too, and must not keep the node from leaving.
+        let works =
+            |id| self.inventory.machine(id).is_some_and(|seen| seen.process.condition != Condition::Failing);
+        let on_node = self
+            .machines
+            .iter()
+            .filter(|machine| Some(&machine.node) == leaving && works(machine.id))
+            .cloned();
         let mut successors = BTreeMap::new();
         for old in Vec::from_iter(missing.chain(on_node)) {
             let Some(source) = sources.of(&old) else { continue };

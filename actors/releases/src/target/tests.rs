@@ -250,3 +250,17 @@ fn machine_that_was_destroyed_on_a_dead_node_is_not_missing_and_none_is_below_le
         assert_eq!(Facts::from_facts(app.facts.facts()), app.facts);
     }
 }
+
+#[test]
+fn leaving_node_hands_over_stopped_machines_as_stopped_and_no_failing_ones() {
+    let mut app = App::new();
+    app.release(deploy("app", "", json!({"regions": ["lhr", "lhr"]}))).unwrap();
+    app.apply(skein_testing::add_node([0; 32], "lhr", [3; 32])).unwrap();
+    app.machines[0].state = MachineState::Stopped;
+    app.machines[1].state = MachineState::Failed;
+
+    let target = app.begin(json!({"kind": "replace", "leaving": "lhr-1"}), SecretsChange::default()).unwrap();
+
+    assert!(target.successors.keys().eq([&app.machines[0].id]));
+    assert!(target.successors.values().eq(&target.stopped));
+}
