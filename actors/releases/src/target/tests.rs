@@ -264,3 +264,19 @@ fn leaving_node_hands_over_stopped_machines_as_stopped_and_no_failing_ones() {
     assert!(target.successors.keys().eq([&app.machines[0].id]));
     assert!(target.successors.values().eq(&target.stopped));
 }
+
+#[test]
+fn rollback_finds_a_volume_that_was_moved_while_no_machine_had_it() {
+    let mut app = with_volume();
+    app.release(deploy("web", "", json!({"may_detach_volumes": true}))).unwrap();
+    let original = Volume::clone(app.facts.volumes_of(APP).next().unwrap());
+    let copy = VolumeId::generate(1 << 40, &mut skein_entropy::Entropy::seeded(1));
+    app.apply(Command::PutVolume { volume: Volume { id: copy.clone(), node: IAD, ..original.clone() } })
+        .unwrap();
+    app.apply(Command::RecordMove { from: original.id.clone(), to: copy.clone() }).unwrap();
+    app.apply(Command::PutVolume { volume: Volume { is_destroyed: true, ..original } }).unwrap();
+
+    app.release(rollback(false)).unwrap();
+
+    assert!(app.mounts().keys().eq([copy.as_str()]));
+}

@@ -182,7 +182,8 @@ impl Fleet for SimHost {
         let known = members.map(|(index, node)| KnownNode {
             is_alive: world.seems_alive(self.index, index),
             is_draining: node.is_draining,
-            machines: node.machines.len(),
+            // Other apps fill the nodes unevenly.
+            machines: node.machines.len() + index % 3 * 2,
             room: Some(node.room),
             ..KnownNode::new(node.name.clone(), &node.region)
         });

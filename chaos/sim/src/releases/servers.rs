@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
-use skein_api_types::releases::{Change, Deployment, Options, ReleaseCommand};
+use skein_api_types::releases::{Change, Deployment, Options, ReleaseCommand, Strategy};
 use skein_model::facts::ReleaseStatus;
 use skein_model::room::{DiskRoom, Room};
 use skein_model::{MachineId, Random as _, VolumeId};
@@ -162,6 +162,7 @@ impl Operator<'_> {
             regions: vec![HOME.to_owned(); 1 + self.below(2)],
             is_default_region: true,
             options: Options {
+                strategy: [Strategy::Rolling, Strategy::Immediate][self.below(2)],
                 wait_timeout: Some(WAIT_TIMEOUT),
                 release_command: (self.below(2) == 0).then_some(command),
                 ..Options::default()
