@@ -7,6 +7,9 @@ set positional-arguments := true
 static := '-Ctarget-feature=+crt-static --cfg=getrandom_backend="linux_getrandom"'
 servers := "images:: limits:: lost_server:: https_proxy:: releases::server_ server_network:: public_ports:: restored_cluster_store:: revocation:: anycast:: first_year:: full_disk:: geo_dns:: laptop:: network:: package:: ports:: wildcard:: refusals:: removal:: restarts:: telemetry::running_ upgrades::"
 
+# Each of these takes minutes, most of them with the host to itself.
+slow_rigs := "upgrades:: replicas:: dependencies::node_with_redis dependencies::python_with_postgres"
+
 [private]
 default:
     @just --list --unsorted
@@ -56,18 +59,22 @@ ci-suites:
     status=0
     suite() { cargo test --workspace --locked --no-fail-fast "$@" || status=$?; }
     suite
-    suite --test sim --test acceptance
-    suite --test servers -- first_year:: anycast:: full_disk:: geo_dns:: laptop:: ports:: removal:: telemetry:: upgrades:: wildcard::
+    suite --test sim --test acceptance -- $(printf -- '--skip %s ' {{ slow_rigs }})
+    suite --test servers -- first_year:: anycast:: full_disk:: geo_dns:: laptop:: ports:: removal:: telemetry:: wildcard::
     exit "$status"
 
-# The slow checks that CI leaves out: the fuzz targets compile, all planted bugs are found, and the soak tests pass.
+# The slow checks that CI leaves out: the fuzz targets compile, all planted bugs are found, and the slow rigs and the soak tests pass.
 test-full:
     #!/usr/bin/env bash
     failed=()
-    for task in fuzz-check sim-planted chaos-planted "test --test planted --test soak"; do
+    for task in fuzz-check sim-planted chaos-planted test-slow-rigs "test --test planted --test soak"; do
         just $task || failed+=("just $task")
     done
     [ "${#failed[@]}" -eq 0 ] || { printf 'failed: %s\n' "${failed[@]}" >&2; exit 1; }
+
+# Upgrades of servers under load, PostgreSQL with replicas, and two further pairs of a client and a database.
+test-slow-rigs:
+    .ci/count-tests cargo test --workspace --locked --no-fail-fast --test acceptance --test servers -- {{ slow_rigs }}
 
 # The tests that start nodes as on servers, each with its own directory or network. `test-ci` has only a part of those with SSH.
 test-servers:
