@@ -119,7 +119,8 @@ mod tests {
     #[test]
     fn app_ends_as_acknowledged_whichever_nodes_fail() {
         let mut happenings = Vec::new();
-        for seed in 1..=20 {
+        // Only one seed in ten restores a volume.
+        for seed in 1..=25 {
             let outcome = run(seed);
             assert!(
                 outcome.verdict.is_ok(),
