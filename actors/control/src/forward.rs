@@ -193,7 +193,7 @@ impl Peer {
         parse_json(&self.ask(request, timeout).await?)
     }
 
-    /// Whether the node answers a call, whatever gossip says of it and whatever the answer is.
+    /// Whether the node answers `/ready` with any status. It is asked even if gossip says that it is dead.
     pub async fn answers(&self) -> bool {
         self.ask(self.control.api_call(&HeaderMap::new(), "GET", "/ready", Bytes::new()), READ_TIMEOUT)
             .await

@@ -29,7 +29,7 @@ const MAX_NETWORK_CONNECTIONS: usize = 16;
 const MAX_BIND_TRIES: usize = 16;
 /// The pause after a socket error, so that a lasting error does not use a whole core.
 const ERROR_DELAY: Duration = Duration::from_millis(50);
-/// Room for about 10,000 queries. The kernel drops what does not fit whoever has sent it, and with its default a flood
+/// Room for about 10,000 queries. A full buffer drops the queries of all senders, so with the default size a flood
 /// from one network would cost the others their queries whenever the node is busy for 50 ms.
 const RECEIVE_BUFFER_BYTES: usize = 4 << 20;
 

@@ -300,7 +300,7 @@ pub struct Edit {
     /// It holds for as long as the Machine has this version.
     pub version: u32,
     pub config: MachineConfig,
-    /// Whether nobody but the operator can have made the change.
+    /// Whether the edit is the operator's, because no tenant can change the app.
     pub by_operator: bool,
 }
 

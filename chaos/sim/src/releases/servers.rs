@@ -31,7 +31,7 @@ const HOME: &str = REGIONS[0];
 /// What a step may change, beside the loss of what was on removed nodes.
 #[derive(Default)]
 struct Allowed {
-    /// Machines may come and go, and the counts are whatever results.
+    /// The numbers of Machines after the step become the expected ones.
     any_counts: bool,
     new_configs: bool,
     fewer_machines: bool,
