@@ -35,10 +35,10 @@ fn added_node_replaces_the_first_one_also_after_a_resume() {
     cluster.skein(&["stop"]).expect_success();
     let resumed = cluster.skein_json(&["up", "--detach", "--json"]);
     assert_eq!(names(&resumed["nodes"]), ["lhr-1", "syd-1"]);
-    cluster.skein(&["curl", "-a", "hello", "--from", "syd", "/status/204"]).expect_success();
+    cluster.get("hello", "syd-1", "/status/200");
     eventually("the new node has the access log", TIMEOUT, || {
         let log = std::fs::read_to_string(format!("{}/node.log", json_string(&added["data_dir"]))).unwrap();
-        if log.contains("/status/204") { Ok(()) } else { Err(log) }
+        if log.contains("/status/200") { Ok(()) } else { Err(log) }
     });
     assert_eq!(cluster.skein_json(&["node", "add", "--region", "iad", "--json"])["name"], "iad-2");
 }

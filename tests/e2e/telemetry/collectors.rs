@@ -78,8 +78,10 @@ fn app_is_the_collector_without_a_loop_and_its_namesake_gets_nothing() {
         set(&format!("http://viewer.{zone}:4318 --header x-key=key-{zone}")).expect_success();
         laptop.sh("skein node restart iad-1").expect_success();
         for region in ["iad", "lhr"] {
+            // The anycast proxy avoids an edge for some seconds after its restart.
+            let edge = &laptop.json(&format!("skein endpoint hello --node {region}-1 --json"))[0]["connect"];
             laptop
-                .sh(&format!("skein curl -a hello --from {region} /mark-{zone}-{region}-end"))
+                .sh(&format!("curl -sS -H 'host: hello.localhost' {edge}/mark-{zone}-{region}-end"))
                 .expect_success();
             laptop.until(&format!(
                 "skein logs -a viewer | grep 'key-{zone}.*mark-{zone}-{region}-end.*skein-{region}-1'"
