@@ -15,6 +15,7 @@ mod comparison;
 mod config;
 mod digest;
 mod disk;
+mod elections;
 mod file;
 mod freshness;
 mod link;
@@ -33,14 +34,13 @@ mod trouble;
 mod types;
 mod view;
 
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
-use candidacy::ElectionGuard;
 use comparison::Comparison;
 pub use config::{ClusterStoreConfig, ClusterStoreError};
+use elections::Elections;
 use freshness::Freshness;
 pub use freshness::{Divergence, Outdated};
 use link::Links;
@@ -133,7 +133,7 @@ impl ClusterStore {
         let freshness = watch::Sender::new(Freshness::new(clock::now()));
         let comparison = Comparison { raft: raft.clone(), log, links, freshness, bound: config.trust_for };
         let stop = CancellationToken::new();
-        let leader_messages = Arc::<AtomicU64>::default();
+        let elections = Elections::new(comparison.clone(), config.election);
         let running = Arc::new(tokio::sync::Mutex::new(()));
         let leaving = watch::Sender::new(false);
         let membership = members::MembershipTask {
@@ -143,8 +143,7 @@ impl ClusterStore {
             target_voters: config.voters,
             replace_after: config.replace_after,
             leaving: leaving.subscribe(),
-            leader_messages: Arc::clone(&leader_messages),
-            candidacy: ElectionGuard::new(config.election.1),
+            elections: elections.clone(),
             comparison: comparison.clone(),
             stop: stop.clone(),
             running: Arc::clone(&running),
@@ -163,7 +162,7 @@ impl ClusterStore {
             disk,
             comparison,
             file_id: end.confirmed.file,
-            leader_messages,
+            elections,
             leaving,
             entropy: Mutex::default(),
             running,
@@ -263,13 +262,7 @@ impl ClusterStore {
         let response = match request {
             Request::Append(request) => self.append(request).await?,
             Request::Vote(request) => {
-                // Raft itself refuses a shorter log than the stored one, and its answer makes the candidate hold back.
-                let last = request.last_log_id;
-                let own = comparison.log.mark.end();
-                if last >= own.stored && !comparison.freshness.borrow().may_vote_for(last, &own) {
-                    return Err("the candidate may lack entries that this node has confirmed".to_owned());
-                }
-                Response::Vote(raft.vote(request).await.map_err(|error| error.to_string())?)
+                Response::Vote(self.0.elections.answer(request).await.map_err(|error| error.to_string())?)
             }
             Request::Snapshot(part) => self.0.snapshot_receiver.receive(raft, from.0, part).await?,
             Request::Propose { proposal, hops, patience_ms } => {
@@ -284,12 +277,12 @@ impl ClusterStore {
     }
 
     async fn append(&self, request: AppendEntriesRequest<Types>) -> Result<Response, String> {
-        let Inner { raft, comparison, leader_messages, file_id, .. } = &*self.0;
+        let Inner { raft, comparison, elections, file_id, .. } = &*self.0;
         let committed = request.leader_commit;
         comparison.check_append(&request).map_err(|diverged| diverged.to_string())?;
         let answer = raft.append_entries(request).await.map_err(|error| error.to_string())?;
         if !matches!(answer, AppendEntriesResponse::HigherVote(_)) {
-            leader_messages.fetch_add(1, Ordering::Relaxed);
+            elections.record_leader_message();
             comparison.on_append(committed);
         }
         Ok(Response::Append(answer, *file_id))

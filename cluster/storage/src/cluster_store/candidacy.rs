@@ -1,44 +1,81 @@
-//! Decides when a voter may start an election.
-//!
-//! openraft has no pre-vote: a voter that was disconnected or suspended would raise the term and
-//! take the leadership from a working leader when it returns. openraft's election timer is
-//! therefore enabled only while [`ElectionGuard`] permits it.
+//! Decides when a voter starts an election.
 
 use std::time::Duration;
 
-/// The interval at which a voter checks whether it may start an election.
+/// The interval at which a voter checks whether an election is due.
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// How often the timeout can double. Eight times the usual one is longer than any write may take.
+const MAX_DOUBLINGS: u32 = 3;
+/// After this time with a leader, one doubling of the timeout is taken back.
+const DECAY_TIME: Duration = Duration::from_secs(30);
 
-/// Counts the intervals in which a voter heard no leader. A suspended process makes no checks, so
-/// the time of its suspension does not count as silence of the leader.
-#[derive(Debug, Clone)]
-pub(super) struct ElectionGuard {
-    /// The number of consecutive silent checks after which the voter may start an election.
-    silent_limit: u32,
-    leader_messages: u64,
-    /// The number of consecutive checks without a message from a leader while a quorum was
-    /// reachable. Without a quorum, the voter itself may be disconnected.
-    silent: u32,
+/// What a voter knows at one check. The counts are those since its start.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Observation {
+    pub(super) leader_messages: u64,
+    pub(super) granted_votes: u64,
+    /// False on a leader, and on a voter that reaches no quorum and so may be the one that is cut off.
+    pub(super) needs_leader: bool,
 }
 
-impl ElectionGuard {
-    /// Makes the state of a voter that has just started. `lease` is the time without a message from
-    /// a leader after which the voter may start an election.
-    pub(super) fn new(lease: Duration) -> Self {
-        let silent_limit = lease.as_millis().div_ceil(CHECK_INTERVAL.as_millis());
-        Self { silent_limit: u32::try_from(silent_limit).unwrap_or(u32::MAX), leader_messages: 0, silent: 0 }
+/// Measures the silence of the leader in checks. A suspended process makes none, so its suspension does not count.
+///
+/// Each vote for another node doubles the timeout: the winner writes to its disk three times before its first
+/// heartbeat, and a voter that does not wait for that ends the new term at once.
+#[derive(Debug, Clone)]
+pub(super) struct ElectionTimer {
+    shortest: Duration,
+    /// Also the lease of a leader, during which its followers grant no vote.
+    longest: Duration,
+    last: Observation,
+    silence: Duration,
+    timeout: Duration,
+    doublings: u32,
+    /// `None` while the last vote has not led to a leader.
+    since_decay: Option<Duration>,
+}
+
+impl ElectionTimer {
+    /// `jitter` is a random number from 0 to 1.
+    pub(super) fn new((shortest, longest): (Duration, Duration), jitter: f64) -> Self {
+        Self {
+            shortest,
+            longest,
+            last: Observation::default(),
+            silence: Duration::ZERO,
+            timeout: longest + shortest.mul_f64(jitter),
+            doublings: 0,
+            since_decay: None,
+        }
     }
 
-    /// Makes one check; call it every [`CHECK_INTERVAL`]. `leader_messages` is the number of messages accepted
-    /// from leaders since the start. `reached` has the number of reachable voters, this voter included,
-    /// and the number of all voters. Returns whether the voter may start an election until the next check.
-    pub(super) fn check(&mut self, leader_messages: u64, reached: Option<(usize, usize)>) -> bool {
-        let leader_heard = std::mem::replace(&mut self.leader_messages, leader_messages) != leader_messages;
-        // A single voter disturbs no leader.
-        let Some((reached, voters)) = reached.filter(|(_, voters)| *voters > 1) else { return true };
-        let silence = !leader_heard && reached * 2 > voters;
-        self.silent = if silence { self.silent.saturating_add(1) } else { 0 };
-        self.silent >= self.silent_limit
+    /// Returns whether an election is due. Call it every [`CHECK_INTERVAL`].
+    pub(super) fn check(&mut self, now: Observation, jitter: f64) -> bool {
+        let before = std::mem::replace(&mut self.last, now);
+        let has_voted = now.granted_votes != before.granted_votes;
+        let has_heard_leader = now.leader_messages != before.leader_messages;
+        if has_voted {
+            self.doublings = (self.doublings + 1).min(MAX_DOUBLINGS);
+            self.since_decay = None;
+        } else if has_heard_leader && self.since_decay.is_none_or(|time| time >= DECAY_TIME) {
+            self.doublings = self.doublings.saturating_sub(1);
+            self.since_decay = Some(Duration::ZERO);
+        }
+        self.since_decay = self.since_decay.map(|time| time + CHECK_INTERVAL);
+        let random = self.shortest + (self.longest - self.shortest).mul_f64(jitter);
+        if has_voted || has_heard_leader {
+            self.timeout = (self.longest + random) * (1 << self.doublings);
+        }
+        if has_voted || has_heard_leader || !now.needs_leader {
+            self.silence = Duration::ZERO;
+            return false;
+        }
+        self.silence += CHECK_INTERVAL;
+        let is_due = self.silence >= self.timeout;
+        if is_due {
+            self.silence = self.timeout.saturating_sub(random);
+        }
+        is_due
     }
 }
 
@@ -46,26 +83,40 @@ impl ElectionGuard {
 mod tests {
     use super::*;
 
-    #[test]
-    fn election_needs_a_silent_leader_and_a_reachable_quorum() {
-        let mut voter = ElectionGuard::new(Duration::from_millis(1_200));
-        let all = Some((3, 3));
-        assert_eq!([(); 5].map(|()| voter.check(0, all)), [false, false, false, false, true]);
-        assert!(!voter.check(0, Some((1, 3))), "without a quorum an election would only raise the term");
-        let some = Some((2, 3));
-        let decisions = [(); 5].map(|()| voter.check(0, some));
-        assert_eq!(
-            decisions,
-            [false, false, false, false, true],
-            "the silence is counted from the start again"
-        );
-        assert!(!voter.check(1, all), "a leader sent a message");
-        assert_eq!([(); 5].map(|()| voter.check(1, all)), [false, false, false, false, true]);
+    fn timer() -> ElectionTimer {
+        ElectionTimer::new((CHECK_INTERVAL * 2, CHECK_INTERVAL * 4), 0.0)
+    }
+
+    fn checks_until_due(timer: &mut ElectionTimer, leader_messages: u64, granted_votes: u64) -> Option<u32> {
+        (0..100)
+            .find(|_| timer.check(Observation { leader_messages, granted_votes, needs_leader: true }, 0.0))
     }
 
     #[test]
-    fn single_voter_may_start_an_election_at_once() {
-        let mut voter = ElectionGuard::new(Duration::from_millis(1_200));
-        assert!(voter.check(0, Some((1, 1))) && voter.check(0, None));
+    fn election_follows_the_lease_of_a_silent_leader_and_is_repeated_sooner() {
+        let mut timer = timer();
+        assert_eq!(checks_until_due(&mut timer, 1, 0), Some(6));
+        assert_eq!(checks_until_due(&mut timer, 1, 0), Some(1));
+    }
+
+    #[test]
+    fn time_without_a_quorum_does_not_count() {
+        let mut timer = timer();
+        assert!((0..100).all(|_| !timer.check(Observation::default(), 0.0)));
+        assert_eq!(checks_until_due(&mut timer, 0, 0), Some(3));
+    }
+
+    #[test]
+    fn each_vote_doubles_the_timeout_until_a_leader_has_lasted() {
+        let mut timer = timer();
+        assert_eq!(
+            [1, 2, 3, 4].map(|votes| checks_until_due(&mut timer, 0, votes)),
+            [12, 24, 48, 48].map(Some)
+        );
+        assert_eq!(checks_until_due(&mut timer, 1, 4), Some(24));
+        for leader_messages in 2..300 {
+            assert!(!timer.check(Observation { leader_messages, granted_votes: 4, needs_leader: true }, 0.0));
+        }
+        assert_eq!(checks_until_due(&mut timer, 300, 4), Some(6));
     }
 }

@@ -70,7 +70,7 @@ impl ClusterStoreConfig {
             heartbeat_interval: ms(self.heartbeat),
             election_timeout_min: ms(self.election.0),
             election_timeout_max: ms(self.election.1),
-            // The membership task enables elections when they are safe.
+            // `elections.rs` starts them.
             enable_elect: false,
             max_payload_entries: 64,
             snapshot_policy: SnapshotPolicy::LogsSinceLast(self.snapshot_after),

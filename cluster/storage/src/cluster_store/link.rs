@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use openraft::Vote;
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
+use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, VoteRequest, VoteResponse};
 use skein_model::{NodeNumber, codec};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -61,6 +61,13 @@ pub(super) struct Links {
     followers: Arc<Mutex<BTreeMap<Id, Follower>>>,
     /// The learners of a large cluster. They need no heartbeats to keep them from elections.
     pub(super) quiet_learners: watch::Sender<BTreeSet<Id>>,
+    pub(super) collected_votes: watch::Sender<Option<CollectedVotes>>,
+}
+
+/// The answers to a request that openraft is about to make.
+pub(super) struct CollectedVotes {
+    pub(super) request: VoteRequest<Id>,
+    pub(super) answers: BTreeMap<Id, VoteResponse<Id>>,
 }
 
 struct Follower {
@@ -79,6 +86,7 @@ impl Links {
             heartbeat,
             followers: Arc::default(),
             quiet_learners: watch::Sender::default(),
+            collected_votes: watch::Sender::default(),
         }
     }
 
@@ -133,6 +141,24 @@ impl Link {
         let timeout = timeout + transfer_time(message.len());
         let answer = self.links.transport.call(NodeNumber(self.target), message, timeout).await;
         codec::decode(&answer.map_err(|reason| self.error(reason))?).map_err(|error| self.error(error))
+    }
+
+    /// Asks for a vote, unless the answer was collected before.
+    pub(super) async fn vote(
+        &self,
+        request: VoteRequest<Id>,
+        timeout: Duration,
+    ) -> Result<VoteResponse<Id>, CallError> {
+        if let Some(collected) = &*self.links.collected_votes.borrow()
+            && collected.request == request
+            && let Some(answer) = collected.answers.get(&self.target)
+        {
+            return Ok(answer.clone());
+        }
+        let Response::Vote(answer) = self.call(&Request::Vote(request), timeout).await? else {
+            return Err(self.unexpected());
+        };
+        Ok(answer)
     }
 
     /// Sends entries or a heartbeat.

@@ -7,9 +7,7 @@
 //! voters is neither.
 
 use std::collections::BTreeSet;
-use std::convert::Infallible;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use openraft::{ChangeMembers, EmptyNode};
@@ -19,11 +17,11 @@ use tokio::sync::{Mutex, watch};
 use tokio_util::sync::CancellationToken;
 
 use super::absence::Absences;
-use super::candidacy::{CHECK_INTERVAL, ElectionGuard};
 use super::comparison::Comparison;
+use super::elections::Elections;
 use super::link::RaftTransport;
 use super::state_machine::Published;
-use super::types::{Id, Metrics, Raft};
+use super::types::{Id, Raft};
 use super::view::RaftView;
 use skein_clock as clock;
 
@@ -158,9 +156,7 @@ pub(super) struct MembershipTask {
     pub(super) replace_after: Duration,
     /// Whether this node is about to be removed from the cluster.
     pub(super) leaving: watch::Receiver<bool>,
-    /// The number of append requests accepted from leaders.
-    pub(super) leader_messages: Arc<AtomicU64>,
-    pub(super) candidacy: ElectionGuard,
+    pub(super) elections: Elections,
     pub(super) comparison: Comparison,
     pub(super) stop: CancellationToken,
     /// Held while the task runs.
@@ -174,12 +170,11 @@ impl MembershipTask {
         let _running = running.lock().await;
         let stop = self.stop.clone();
         let comparison = self.comparison.clone();
-        let leader_messages = Arc::clone(&self.leader_messages);
-        let candidacy = self.candidacy.clone();
+        let elections = self.elections.clone();
         tokio::select! {
             () = stop.cancelled() => Ok(()),
             () = cancel.cancelled() => Ok(()),
-            never = control_elections(&comparison, leader_messages, candidacy) => match never {},
+            never = elections.run() => match never {},
             never = comparison.run() => match never {},
             reason = self.follow() => Err(reason),
         }
@@ -242,64 +237,6 @@ impl MembershipTask {
             }
         }
     }
-}
-
-/// Allows openraft's timer to start an election only while [`ElectionGuard`] and the node's freshness permit it.
-async fn control_elections(
-    comparison: &Comparison,
-    leader_messages: Arc<AtomicU64>,
-    mut candidacy: ElectionGuard,
-) -> Infallible {
-    let Comparison { raft, links, log, .. } = comparison;
-    // An earlier run of this task may have ended while the timer was off.
-    raft.runtime_config().tick(true);
-    let mut freshness = comparison.freshness.subscribe();
-    let mut checks = tokio::time::interval(CHECK_INTERVAL);
-    let mut leader_is_silent = false;
-    let mut was_allowed = false;
-    checks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    loop {
-        let is_due = tokio::select! {
-            _ = checks.tick() => true,
-            // The sender lives as long as `comparison`.
-            _ = freshness.changed() => false,
-        };
-        let view = RaftView::of(&raft.metrics());
-        if view.learners.contains(&view.me) && !view.leads {
-            leader_is_silent = false;
-            was_allowed = false;
-            rest_while_learner(raft).await;
-            continue;
-        }
-        if is_due {
-            let reached = view.count_reached(&*links.transport);
-            leader_is_silent = candidacy.check(leader_messages.load(Ordering::Relaxed), reached);
-        }
-        let is_allowed = leader_is_silent && freshness.borrow().may_campaign(&log.mark.end());
-        raft.runtime_config().elect(is_allowed);
-        // The only voter has no reason to wait for the timer.
-        if is_allowed
-            && !was_allowed
-            && view.is_only_voter()
-            && let Err(error) = raft.trigger().elect().await
-        {
-            tracing::debug!(%error, "no election is started, because Raft has stopped");
-        }
-        was_allowed = is_allowed && !view.voters.is_empty();
-    }
-}
-
-/// Turns openraft's timer off until this node is no longer a learner.
-async fn rest_while_learner(raft: &Raft) {
-    raft.runtime_config().elect(false);
-    raft.runtime_config().tick(false);
-    let mut metrics = raft.metrics();
-    let is_learner = |now: &Metrics| now.membership_config.membership().learner_ids().any(|id| id == now.id);
-    if metrics.wait_for(|now| !is_learner(now)).await.is_err() {
-        // Raft has stopped, which ends the membership task.
-        std::future::pending::<()>().await;
-    }
-    raft.runtime_config().tick(true);
 }
 
 /// Takes a step. Returns whether it is done and visible in the metrics, so that the next step can

@@ -13,7 +13,6 @@ use openraft::{EmptyNode, Vote};
 
 use super::appends::Appends;
 use super::link::{CallError, Link, Links};
-use super::message::{Request, Response};
 use super::snapshots;
 use super::types::{Id, Snapshot, Types};
 
@@ -47,9 +46,7 @@ impl RaftNetwork<Types> for RaftClient {
     }
 
     async fn vote(&mut self, rpc: VoteRequest<Id>, option: RPCOption) -> Result<VoteResponse<Id>, RpcError> {
-        let answer = self.link.call(&Request::Vote(rpc), option.hard_ttl()).await.map_err(unreachable)?;
-        let Response::Vote(answer) = answer else { return Err(unreachable(self.link.unexpected()).into()) };
-        Ok(answer)
+        Ok(self.link.vote(rpc, option.hard_ttl()).await.map_err(unreachable)?)
     }
 
     async fn full_snapshot(

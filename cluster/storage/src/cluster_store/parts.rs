@@ -1,6 +1,5 @@
 //! The parts of a node's cluster store.
 
-use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex};
 
 use tokio::sync::watch;
@@ -10,6 +9,7 @@ use ulid::Ulid;
 use super::comparison::Comparison;
 use super::config::ClusterStoreConfig;
 use super::disk::Disk;
+use super::elections::Elections;
 use super::link::RaftTransport;
 use super::snapshots::SnapshotReceiver;
 use super::state_machine::Published;
@@ -33,8 +33,7 @@ pub(super) struct Inner {
     pub(super) comparison: Comparison,
     /// The id that the cluster store's file got when it was created.
     pub(super) file_id: Ulid,
-    /// The number of append requests accepted from leaders.
-    pub(super) leader_messages: Arc<AtomicU64>,
+    pub(super) elections: Elections,
     /// Whether this node is about to be removed from the cluster.
     pub(super) leaving: watch::Sender<bool>,
     pub(super) entropy: Mutex<Entropy>,

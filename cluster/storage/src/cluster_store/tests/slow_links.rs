@@ -66,3 +66,26 @@ async fn large_command_reaches_the_leader_over_a_slow_link() {
     let (_, index) = cluster_stores[1].propose(large(0, 250_000)).await.unwrap();
     assert!(cluster_stores[1].applied() >= index);
 }
+
+/// Stops the leader of three voters after `slow_down`. The others must accept a write.
+async fn elects_a_leader(slow_down: impl FnOnce(&Cluster, &[ClusterStore])) {
+    let (cluster, cluster_stores) = Cluster::start(3).await;
+    let [leader, follower, _] = leader_first(&cluster_stores).await.try_into().unwrap();
+    slow_down(&cluster, &cluster_stores);
+
+    cluster.stop(leader).await;
+
+    let status = until(&cluster.node(follower), |s| s.leader.is_some_and(|new| new != number(leader))).await;
+    cluster.node(status.leader.unwrap().0).propose(app(10, "after")).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn leader_is_elected_although_a_write_takes_longer_than_the_election_timeout() {
+    let slow = DiskFaults { full: false, delay_ms: 500 };
+    elects_a_leader(|_, all| all.iter().for_each(|node| node.set_disk_faults(slow))).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn leader_is_elected_although_a_round_trip_takes_longer_than_the_election_timeout() {
+    elects_a_leader(|cluster, _| *cluster.network.one_way.lock().unwrap() = Duration::from_millis(700)).await;
+}
