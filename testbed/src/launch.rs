@@ -26,8 +26,8 @@ use crate::starter::{Progress, StartedProcess, Starter, config_path, write_toml}
 use crate::testbed::{Parts, Testbed};
 use crate::{egress, kept};
 
-/// The number of nodes that become voters of the cluster store. They start before the other nodes.
-const VOTERS: usize = 3;
+/// The most nodes that become voters of the cluster store. They start before the other nodes.
+const VOTERS: usize = 5;
 /// The number of nodes that start at the same time on a host with few cores.
 const MIN_CONCURRENT_STARTS: usize = 12;
 /// The domain below which every app is available. Browsers and curl resolve all names below it to this host.

@@ -33,6 +33,7 @@ mod transfer;
 mod trouble;
 mod types;
 mod view;
+mod voters;
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -140,7 +141,6 @@ impl ClusterStore {
             raft: raft.clone(),
             facts: published.clone(),
             transport: Arc::clone(&transport),
-            target_voters: config.voters,
             replace_after: config.replace_after,
             leaving: leaving.subscribe(),
             elections: elections.clone(),

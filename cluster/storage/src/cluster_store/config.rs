@@ -27,8 +27,6 @@ pub struct ClusterStoreConfig {
     pub write_timeout: Duration,
     /// How long this node's facts are trusted after it was last known to have all changes.
     pub trust_for: Duration,
-    /// The number of voters once the cluster has that many nodes: 3 or 5.
-    pub voters: usize,
     /// How long a voter may be unreachable or far behind before a learner replaces it.
     pub replace_after: Duration,
     /// The number of log entries after which a snapshot is made and the log is truncated.
@@ -50,7 +48,6 @@ impl ClusterStoreConfig {
             election: (Duration::from_millis(600), Duration::from_millis(1_200)),
             write_timeout: Duration::from_secs(5),
             trust_for: Duration::from_secs(15),
-            voters: 3,
             replace_after: Duration::from_secs(300),
             snapshot_after: 2_000,
             keep: 500,

@@ -1,10 +1,7 @@
 //! Raft membership: the leader derives the voters and learners from the facts.
 //!
-//! Every admitted node starts as a learner. A cluster of one or two nodes has one voter, because
-//! with two voters the loss of either would stop all writes. From three nodes on, the first nodes
-//! that have caught up become voters. A removed node loses its leadership and its membership. A
-//! voter that is unreachable or far behind for long is replaced by a learner while a quorum of the
-//! voters is neither.
+//! Every admitted node starts as a learner, and `voters.rs` chooses among those that have caught up. The voters change
+//! only while a quorum of them is reachable and has caught up. A removed node loses its membership.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -12,7 +9,7 @@ use std::time::Duration;
 
 use openraft::{ChangeMembers, EmptyNode};
 use skein_model::NodeNumber;
-use skein_model::facts::Facts;
+use skein_model::facts::{Facts, PLACEMENT_LEVEL};
 use tokio::sync::{Mutex, watch};
 use tokio_util::sync::CancellationToken;
 
@@ -23,6 +20,7 @@ use super::link::RaftTransport;
 use super::state_machine::Published;
 use super::types::{Id, Raft};
 use super::view::RaftView;
+use super::voters::{Candidate, Presence, choose};
 use skein_clock as clock;
 
 /// The number of log entries that a node may lack without being far behind.
@@ -45,8 +43,6 @@ enum MembershipChange {
 struct MembershipInputs<'a> {
     /// The facts, which list the nodes.
     state: &'a Facts,
-    /// The number of voters once the cluster has that many nodes.
-    target_voters: usize,
     /// Whether a node can be reached now.
     reachable: &'a dyn Fn(Id) -> bool,
     /// Voters that have been unreachable or far behind for long enough to be replaced.
@@ -56,6 +52,16 @@ struct MembershipInputs<'a> {
 }
 
 impl MembershipInputs<'_> {
+    fn presence(&self, view: &RaftView, id: Id) -> Presence {
+        if self.is_current(view, id) {
+            Presence::Current
+        } else if self.lost.contains(&id) {
+            Presence::Lost
+        } else {
+            Presence::Absent
+        }
+    }
+
     /// Whether a node is reachable and has nearly the whole log.
     fn is_current(&self, view: &RaftView, id: Id) -> bool {
         let matched = view.matched.get(&id).is_some_and(|matched| matched + MAX_LAG >= view.last_index);
@@ -96,7 +102,7 @@ fn next(view: &RaftView, inputs: &MembershipInputs<'_>) -> Option<MembershipChan
     if !new_nodes.is_empty() {
         return Some(MembershipChange::AddLearners(new_nodes));
     }
-    let voters = voters(view, inputs, &nodes);
+    let voters = voters(view, inputs);
     if voters != view.voters {
         return Some(MembershipChange::Voters(voters));
     }
@@ -105,43 +111,19 @@ fn next(view: &RaftView, inputs: &MembershipInputs<'_>) -> Option<MembershipChan
 }
 
 /// Returns the set of voters that the cluster should have.
-fn voters(view: &RaftView, inputs: &MembershipInputs<'_>, nodes: &BTreeSet<Id>) -> BTreeSet<Id> {
+fn voters(view: &RaftView, inputs: &MembershipInputs<'_>) -> BTreeSet<Id> {
     // Without a quorum of the current voters, a change could not be committed.
     let reached = view.voters.iter().filter(|id| inputs.is_current(view, **id)).count();
-    let quorum = reached * 2 > view.voters.len();
-    if inputs.leaving {
-        return if quorum { successors(view, inputs, nodes) } else { view.voters.clone() };
+    if reached * 2 <= view.voters.len() {
+        return view.voters.clone();
     }
-    if nodes.len() < 3 {
-        return BTreeSet::from([view.me]);
-    }
-    let staying: BTreeSet<Id> = view.voters.intersection(nodes).copied().collect();
-    let mut candidates = nodes.difference(&staying).copied().filter(|id| inputs.is_current(view, *id));
-    let mut voters = staying.clone();
-    let missing_voters = inputs.target_voters.saturating_sub(voters.len());
-    voters.extend(candidates.by_ref().take(missing_voters));
-    if voters.len() == 2 && view.voters.len() == 1 {
-        // Two voters are worse than one: the loss of either would stop all writes.
-        return staying;
-    }
-    for lost in staying.intersection(&inputs.lost).filter(|_| quorum) {
-        if voters.len() > inputs.target_voters {
-            voters.remove(lost);
-        } else if let Some(successor) = candidates.next() {
-            voters.remove(lost);
-            voters.insert(successor);
-        }
-    }
-    voters
-}
-
-/// Returns the voters that replace this node. Current voters are preferred.
-fn successors(view: &RaftView, inputs: &MembershipInputs<'_>, nodes: &BTreeSet<Id>) -> BTreeSet<Id> {
-    let others = nodes.iter().copied().filter(|id| *id != view.me && inputs.is_current(view, *id));
-    let mut others: Vec<Id> = others.collect();
-    others.sort_by_key(|id| !view.voters.contains(id));
-    others.truncate(if nodes.len() <= 3 { 1 } else { inputs.target_voters });
-    if others.is_empty() { view.voters.clone() } else { others.into_iter().collect() }
+    let staying = inputs.state.nodes().filter(|node| !inputs.leaving || node.number.0 != view.me);
+    let candidates = staying.map(|node| {
+        let id = node.number.0;
+        Candidate { id, region: node.region, leads: id == view.me, presence: inputs.presence(view, id) }
+    });
+    // `skein node recover` of an earlier version would remove the second survivor of five voters.
+    choose(&Vec::from_iter(candidates), &view.voters, inputs.state.level() >= PLACEMENT_LEVEL)
 }
 
 /// The task that reconciles Raft's membership with the facts. It also controls elections and runs the [`Comparison`].
@@ -150,8 +132,6 @@ pub(super) struct MembershipTask {
     pub(super) raft: Raft,
     pub(super) facts: watch::Receiver<Published>,
     pub(super) transport: Arc<dyn RaftTransport>,
-    /// The number of voters once the cluster has that many nodes.
-    pub(super) target_voters: usize,
     /// How long a voter may be unreachable or far behind before it is replaced.
     pub(super) replace_after: Duration,
     /// Whether this node is about to be removed from the cluster.
@@ -189,13 +169,7 @@ impl MembershipTask {
         absences: &mut Absences,
     ) -> Option<MembershipChange> {
         let reachable = |id| self.transport.reachable(NodeNumber(id));
-        let mut inputs = MembershipInputs {
-            state,
-            target_voters: self.target_voters,
-            reachable: &reachable,
-            lost: BTreeSet::new(),
-            leaving,
-        };
+        let mut inputs = MembershipInputs { state, reachable: &reachable, lost: BTreeSet::new(), leaving };
         // Only the leader knows how much of the log each node has.
         let voters = view.voters.iter().copied().filter(|_| view.leads);
         absences.record(clock::now(), &voters.filter(|id| !inputs.is_current(view, *id)).collect());
