@@ -18,6 +18,7 @@ mod disk;
 mod elections;
 mod file;
 mod freshness;
+mod leaving;
 mod link;
 mod log;
 mod mark;
@@ -44,6 +45,7 @@ pub use config::{ClusterStoreConfig, ClusterStoreError};
 use elections::Elections;
 use freshness::Freshness;
 pub use freshness::{Divergence, Outdated};
+use leaving::{HANDOVER_TIMEOUT, Leaving};
 use link::Links;
 pub use link::RaftTransport;
 use message::{Request, Response};
@@ -68,9 +70,6 @@ use skein_clock as clock;
 use skein_cluster::BoxFuture;
 use skein_cluster::metrics::Durations;
 use skein_cluster::supervision::TaskSupervisor;
-
-/// How long the other nodes may take to elect a leader and replace the votes of a node that leaves.
-const HANDOVER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The state of a cluster store, for reports.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -136,13 +135,13 @@ impl ClusterStore {
         let stop = CancellationToken::new();
         let elections = Elections::new(comparison.clone(), config.election);
         let running = Arc::new(tokio::sync::Mutex::new(()));
-        let leaving = watch::Sender::new(false);
+        let leaving = Leaving::default();
         let membership = members::MembershipTask {
             raft: raft.clone(),
             facts: published.clone(),
             transport: Arc::clone(&transport),
             replace_after: config.replace_after,
-            leaving: leaving.subscribe(),
+            leaving: leaving.clone(),
             elections: elections.clone(),
             comparison: comparison.clone(),
             stop: stop.clone(),
@@ -219,17 +218,16 @@ impl ClusterStore {
     /// [`ProposeError::Timeout`] if no other node has taken over in time; this node continues as
     /// before.
     pub async fn hand_over(&self) -> Result<(), ProposeError> {
-        self.0.leaving.send_replace(true);
         let own = self.0.config.node.0;
+        self.0.leaving.add(own);
         let mut metrics = self.0.raft.metrics();
         let others_lead = metrics.wait_for(|metrics| {
-            let votes = metrics.membership_config.membership().voter_ids().any(|id| id == own);
-            !votes && metrics.current_leader.is_some_and(|leader| leader != own)
+            !leaving::votes(metrics, own) && metrics.current_leader.is_some_and(|leader| leader != own)
         });
         let others_lead =
             tokio::time::timeout(HANDOVER_TIMEOUT, others_lead).await.is_ok_and(|result| result.is_ok());
         if !others_lead {
-            self.0.leaving.send_replace(false);
+            self.0.leaving.remove(own);
             return Err(ProposeError::Timeout);
         }
         Ok(())
@@ -238,7 +236,7 @@ impl ClusterStore {
     /// As [`Self::hand_over`], for a node that stays, and may get a vote again.
     pub async fn step_aside(&self) -> Result<(), ProposeError> {
         self.hand_over().await?;
-        self.0.leaving.send_replace(false);
+        self.0.leaving.remove(self.0.config.node.0);
         Ok(())
     }
 

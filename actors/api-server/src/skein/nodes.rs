@@ -13,7 +13,7 @@ use skein_control::ControlError;
 use skein_control::forward::Location;
 use skein_events::EventKind;
 use skein_model::NodeNumber;
-use skein_model::facts::Command;
+use skein_model::facts::{Command, PLACEMENT_LEVEL};
 use skein_model::wire::ApiAnswer;
 use skein_node::config::EdgeLimits;
 
@@ -136,6 +136,7 @@ pub(super) async fn remove(
              stop {name} first"
         )));
     }
+    check_quorum_without(&state, number)?;
     if alive.is_some() {
         state.control().evacuate(caller, number).await?;
     }
@@ -171,6 +172,26 @@ pub(super) async fn remove(
         );
     }
     Ok(ok_true())
+}
+
+/// A leader of an earlier version changes the voters after a removal, for which the others must be a quorum.
+fn check_quorum_without(state: &ApiState, leaving: NodeNumber) -> Result<(), ApiError> {
+    let facts = state.facts();
+    let voters = state.node().cluster_store.status().voters;
+    let cluster_view = state.node().reader.load();
+    let is_alive = |number| cluster_view.nodes.get(number).is_some_and(|node| node.alive);
+    let others = voters.iter().filter(|voter| **voter != leaving && is_alive(*voter)).count();
+    if facts.level() >= PLACEMENT_LEVEL
+        || voters.len() == 1
+        || others * 2 > voters.len()
+        || !is_alive(&leaving)
+    {
+        return Ok(());
+    }
+    Err(ApiError::conflict(format!(
+        "without {} the cluster store would have no quorum; first start or remove the dead voters of `skein node list`",
+        facts.node_label(leaving)
+    )))
 }
 
 /// Moves the leadership of the cluster store from the node `name` to another node.

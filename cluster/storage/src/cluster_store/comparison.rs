@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use openraft::raft::AppendEntriesRequest;
-use openraft::{LogId, LogIdOptionExt as _, RaftLogReader as _, Vote};
+use openraft::{LogId, LogIdOptionExt as _, RaftLogReader as _, StorageError, Vote};
 use skein_model::NodeNumber;
 use skein_model::facts::NEWEST_LEVEL;
 use skein_progress as progress;
@@ -152,16 +152,21 @@ impl Comparison {
         Outdated::Diverged(divergence)
     }
 
+    /// The facts after this node's last entry, which need not be committed.
+    pub(super) async fn at_log_end(&self) -> Result<AppliedLog, StorageError<Id>> {
+        let mut facts = AppliedLog::clone(&self.applied());
+        for entry in self.log.clone().try_get_log_entries(facts.last().next_index()..).await? {
+            facts.apply(entry, &mut Vec::new());
+        }
+        Ok(facts)
+    }
+
     /// Answers [`Request::Lend`]: sends the only voter the facts after this node's last entry.
     pub(super) async fn lend(&self, to: Id, vote: Vote<Id>) -> Result<(), String> {
         if self.view().voters != BTreeSet::from([to]) {
             return Err(format!("node {to} is not the only voter"));
         }
-        let mut facts = AppliedLog::clone(&self.applied());
-        let unapplied = self.log.clone().try_get_log_entries(facts.last().next_index()..).await;
-        for entry in unapplied.map_err(|error| error.to_string())? {
-            facts.apply(entry, &mut Vec::new());
-        }
+        let facts = self.at_log_end().await.map_err(|error| error.to_string())?;
         let sent = snapshots::send(&self.links.to(to), vote, facts.snapshot()).await;
         sent.map(drop).map_err(|error| error.to_string())
     }

@@ -16,6 +16,7 @@ use tokio_util::sync::CancellationToken;
 use super::absence::Absences;
 use super::comparison::Comparison;
 use super::elections::Elections;
+use super::leaving::Leaving;
 use super::link::RaftTransport;
 use super::state_machine::Published;
 use super::types::{Id, Raft};
@@ -47,8 +48,8 @@ struct MembershipInputs<'a> {
     reachable: &'a dyn Fn(Id) -> bool,
     /// Voters that have been unreachable or far behind for long enough to be replaced.
     lost: BTreeSet<Id>,
-    /// Whether this node is about to be removed, so that other nodes must vote and lead.
-    leaving: bool,
+    /// The nodes that are about to be removed, so that others must vote and lead.
+    leaving: BTreeSet<Id>,
 }
 
 impl MembershipInputs<'_> {
@@ -117,7 +118,7 @@ fn voters(view: &RaftView, inputs: &MembershipInputs<'_>) -> BTreeSet<Id> {
     if reached * 2 <= view.voters.len() {
         return view.voters.clone();
     }
-    let staying = inputs.state.nodes().filter(|node| !inputs.leaving || node.number.0 != view.me);
+    let staying = inputs.state.nodes().filter(|node| !inputs.leaving.contains(&node.number.0));
     let candidates = staying.map(|node| {
         let id = node.number.0;
         Candidate { id, region: node.region, leads: id == view.me, presence: inputs.presence(view, id) }
@@ -134,8 +135,7 @@ pub(super) struct MembershipTask {
     pub(super) transport: Arc<dyn RaftTransport>,
     /// How long a voter may be unreachable or far behind before it is replaced.
     pub(super) replace_after: Duration,
-    /// Whether this node is about to be removed from the cluster.
-    pub(super) leaving: watch::Receiver<bool>,
+    pub(super) leaving: Leaving,
     pub(super) elections: Elections,
     pub(super) comparison: Comparison,
     pub(super) stop: CancellationToken,
@@ -161,20 +161,31 @@ impl MembershipTask {
     }
 
     /// Updates how long voters have been absent, and returns the next step.
-    fn next_step(
-        &self,
-        view: &RaftView,
-        state: &Facts,
-        leaving: bool,
-        absences: &mut Absences,
-    ) -> Option<MembershipChange> {
+    fn next_step(&self, view: &RaftView, state: &Facts, absences: &mut Absences) -> Option<MembershipChange> {
         let reachable = |id| self.transport.reachable(NodeNumber(id));
-        let mut inputs = MembershipInputs { state, reachable: &reachable, lost: BTreeSet::new(), leaving };
+        let mut inputs = MembershipInputs {
+            state,
+            reachable: &reachable,
+            lost: BTreeSet::new(),
+            leaving: self.leaving.nodes(),
+        };
         // Only the leader knows how much of the log each node has.
         let voters = view.voters.iter().copied().filter(|_| view.leads);
         absences.record(clock::now(), &voters.filter(|id| !inputs.is_current(view, *id)).collect());
         inputs.lost = absences.longer_than(self.replace_after);
         next(view, &inputs)
+    }
+
+    /// Whether the log has the removal of a new voter, which is not applied yet.
+    async fn gives_vote_to_removed(&self, step: &MembershipChange) -> bool {
+        let MembershipChange::Voters(voters) = step else { return false };
+        match self.comparison.at_log_end().await {
+            Ok(end) => voters.iter().any(|id| end.state.was_removed(NodeNumber(*id))),
+            Err(error) => {
+                tracing::warn!(%error, "the voters stay as they are, because the log can't be read");
+                true
+            }
+        }
     }
 
     /// Applies changes of the facts and metrics to the membership. Returns the reason why it cannot
@@ -184,6 +195,7 @@ impl MembershipTask {
         let mut metrics = self.raft.metrics();
         let mut absences = Absences::default();
         loop {
+            let turn = self.leaving.turn.lock().await;
             let state = Arc::clone(&self.facts.borrow_and_update().1);
             metrics.mark_unchanged();
             let view = RaftView::of(&metrics);
@@ -193,21 +205,21 @@ impl MembershipTask {
             let quiet_learners =
                 if view.leads && state.is_large_cluster() { view.learners.clone() } else { BTreeSet::new() };
             self.comparison.links.quiet_learners.send_replace(quiet_learners);
-            let leaving = *self.leaving.borrow_and_update();
-            let step = self.next_step(&view, &state, leaving, &mut absences);
+            let step = self.next_step(&view, &state, &mut absences);
             if let Some(step) = &step
+                && !self.gives_vote_to_removed(step).await
                 && apply_step(&self.raft, &view, step).await
             {
                 continue;
             }
-            // Reachability changes without a notification, so the leader also runs this at a fixed interval.
+            drop(turn);
+            // Reachability and the leaving nodes change without a notification, so the leader also runs this at a fixed interval.
             let pause = tokio::time::sleep(PAUSE);
             let idle = step.is_none();
             tokio::select! {
                 () = pause, if view.leads || !idle => {}
                 changed = self.facts.changed(), if idle => if changed.is_err() { return GONE.to_owned() },
                 changed = metrics.changed(), if idle => if changed.is_err() { return GONE.to_owned() },
-                changed = self.leaving.changed(), if idle => if changed.is_err() { return GONE.to_owned() },
             }
         }
     }

@@ -10,6 +10,7 @@ use super::comparison::Comparison;
 use super::config::ClusterStoreConfig;
 use super::disk::Disk;
 use super::elections::Elections;
+use super::leaving::Leaving;
 use super::link::RaftTransport;
 use super::snapshots::SnapshotReceiver;
 use super::state_machine::Published;
@@ -34,8 +35,7 @@ pub(super) struct Inner {
     /// The id that the cluster store's file got when it was created.
     pub(super) file_id: Ulid,
     pub(super) elections: Elections,
-    /// Whether this node is about to be removed from the cluster.
-    pub(super) leaving: watch::Sender<bool>,
+    pub(super) leaving: Leaving,
     pub(super) entropy: Mutex<Entropy>,
     /// Held while the membership task runs.
     pub(super) running: Arc<tokio::sync::Mutex<()>>,

@@ -15,6 +15,7 @@ use skein_model::{NodeNumber, Random, codec};
 use tokio::time::{Instant, timeout_at};
 use ulid::Ulid;
 
+use super::leaving::HANDOVER_TIMEOUT;
 use super::message::{Accepted, NotAccepted, Request, Response};
 use super::transfer::transfer_time;
 use super::types::Id;
@@ -120,7 +121,9 @@ impl ClusterStore {
     /// [`ProposeError`]. Only [`ProposeError::Refused`] and [`ProposeError::LevelTooLow`] guarantee that
     /// nothing changed.
     pub fn propose(&self, command: Command) -> BoxFuture<'_, Result<(Outcome, u64), ProposeError>> {
-        Box::pin(async move { self.propose_within(command, self.0.config.write_timeout).await })
+        let handover =
+            if matches!(command, Command::RemoveNode { .. }) { HANDOVER_TIMEOUT } else { Duration::ZERO };
+        Box::pin(self.propose_within(command, self.0.config.write_timeout + handover))
     }
 
     async fn propose_within(
@@ -262,9 +265,16 @@ impl ClusterStore {
             return Err(refusal);
         }
         let mut full = self.0.disk.disk_space.watch_full();
-        let write = self.0.raft.client_write(proposal.clone());
+        let write = async {
+            let _turn;
+            if let Command::RemoveNode { number } = proposal.command {
+                let taken = self.0.leaving.take_vote(&self.0.raft, number.0).await;
+                _turn = taken.ok_or_else(|| NotAccepted::NoLeader("this node no longer leads".into()))?;
+            }
+            Ok(self.0.raft.client_write(proposal.clone()).await)
+        };
         let written = tokio::select! {
-            written = tokio::time::timeout(timeout, write) => written.map_err(|_| NotAccepted::Timeout)?,
+            written = tokio::time::timeout(timeout, write) => written.map_err(|_| NotAccepted::Timeout).flatten()?,
             refusal = self.until_quorum_lost() => return Err(refusal),
             _ = full.wait_for(|full| *full) => {
                 return Err(NotAccepted::NoLeader(ReplicationProblem::DiskFull.to_string()));

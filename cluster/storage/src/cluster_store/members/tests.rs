@@ -48,7 +48,7 @@ fn decide_without(
     lost: &[Id],
 ) -> Option<MembershipChange> {
     let lost = lost.iter().copied().collect();
-    next(view, &MembershipInputs { state, reachable: &reachable, lost, leaving: false })
+    next(view, &MembershipInputs { state, reachable: &reachable, lost, leaving: BTreeSet::new() })
 }
 
 fn voters<const N: usize>(ids: [Id; N]) -> Option<MembershipChange> {
@@ -114,7 +114,7 @@ fn leaving_leader_hands_over_to_a_node_that_caught_up() {
     let leave = |view: &RaftView, nodes: &[Id], reachable: &dyn Fn(Id) -> bool| {
         let state = state(nodes.iter().copied());
         let lost = BTreeSet::new();
-        next(view, &MembershipInputs { state: &state, reachable, lost, leaving: true })
+        next(view, &MembershipInputs { state: &state, reachable, lost, leaving: [view.me].into() })
     };
     assert_eq!(leave(&view(1, &[1], &[2]), &[1, 2], &|_| true), voters([2]));
     assert_eq!(leave(&view(1, &[2], &[]), &[1, 2], &|_| true), None, "node 1 has handed over");

@@ -342,3 +342,34 @@ async fn learner_of_a_large_cluster_gets_few_heartbeats_and_all_changes() {
     cluster_stores[0].propose(app(1, "late")).await.unwrap();
     until_facts(&cluster.node(learner.0), has_app("late")).await;
 }
+
+/// Removes a node, which then ends at once.
+async fn remove_and_stop(cluster: &Cluster, through: u32, node: u32) {
+    cluster.node(through).propose(Command::RemoveNode { number: number(node) }).await.unwrap();
+    assert!(!cluster.node(through).status().voters.contains(&number(node)), "it was removed with its vote");
+    cluster.stop(node).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn removal_of_a_live_voter_beside_a_dead_one_keeps_the_quorum() {
+    for removes_leader in [false, true] {
+        let (cluster, cluster_stores) = Cluster::start(3).await;
+        let [leader, follower, dead] = leader_first(&cluster_stores).await.try_into().unwrap();
+        let [staying, leaving] = if removes_leader { [follower, leader] } else { [leader, follower] };
+        cluster.stop(dead).await;
+
+        remove_and_stop(&cluster, staying, leaving).await;
+
+        cluster.node(staying).propose(app(10, "after")).await.unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn two_removals_at_once_keep_the_quorum() {
+    let (cluster, cluster_stores) = Cluster::start(3).await;
+    let [leader, leaving, staying] = leader_first(&cluster_stores).await.try_into().unwrap();
+
+    tokio::join!(remove_and_stop(&cluster, staying, leader), remove_and_stop(&cluster, staying, leaving));
+
+    cluster.node(staying).propose(app(10, "after")).await.unwrap();
+}
