@@ -8,6 +8,7 @@ use skein_api_client::Client;
 use skein_api_types::NodeJson;
 use skein_api_types::servers::ServerSettingsJson;
 use skein_model::NodeName;
+use tokio::time::{Instant, sleep};
 
 use super::binary::{Binary, BinaryArg};
 use super::drain::{drain_within, undrain_after};
@@ -19,6 +20,8 @@ use crate::out;
 
 /// The Machines of a drained node take no requests, so those in flight get only this long.
 const DRAIN_TIME: Duration = Duration::from_secs(2);
+const VOTER_TIMEOUT: Duration = Duration::from_secs(30);
+const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Args)]
 pub(crate) struct UpgradeArgs {
@@ -105,6 +108,17 @@ fn check_health(nodes: &[NodeJson]) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// A voter that has just restarted is ready for clients before it follows a leader again.
+async fn until_voting(client: &Client, voter: &NodeName) -> anyhow::Result<()> {
+    let deadline = Instant::now() + VOTER_TIMEOUT;
+    // Earlier versions lack the call.
+    while let Err(error) = client.catch_up(voter).optional().await {
+        ensure!(Instant::now() < deadline, "the voter {voter} does not follow the cluster store: {error}");
+        sleep(RETRY_PAUSE).await;
+    }
+    Ok(())
+}
+
 /// Returns the server's node, unless it ran the binary already.
 async fn upgrade(
     client: &Client,
@@ -122,7 +136,11 @@ async fn upgrade(
         out::note(&format!("{name} runs this binary already"));
         return helper.close().await.map(|_| None);
     }
-    check_health(&client.nodes().await?)?;
+    let nodes = client.nodes().await?;
+    check_health(&nodes)?;
+    for voter in nodes.iter().filter(|node| node.is_voter() && node.name != name) {
+        until_voting(client, &voter.name).await?;
+    }
     if member.hands_over {
         out::note(&format!("restarting {name}"));
         helper.ask::<()>(&Request::Upgrade).await?;

@@ -18,6 +18,11 @@ use crate::client::{Client, EMPTY};
 use crate::path;
 
 impl Client {
+    /// Returns once the node has made a change of the cluster store, and applied it.
+    pub fn catch_up(&self, node: &NodeName) -> Call<()> {
+        self.send(Method::POST, &path!("/skein/v1/nodes/{}/catch_up", node), EMPTY).done()
+    }
+
     /// Has a node test its ways to all others.
     pub fn check_node(&self, node: &NodeName) -> Call<Vec<LinkCheckJson>> {
         self.send(Method::POST, &path!("/skein/v1/nodes/{}/check", node), EMPTY).json()

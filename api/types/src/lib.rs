@@ -163,6 +163,10 @@ pub struct NodeJson {
 }
 
 impl NodeJson {
+    pub fn is_voter(&self) -> bool {
+        matches!(self.registry.as_str(), "leader" | "voter")
+    }
+
     /// Whether the node reports that its cluster view is no longer updated.
     pub fn is_stale(&self) -> bool {
         self.trouble.as_deref() == Some(STALE_VIEW)

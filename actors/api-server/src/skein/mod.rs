@@ -74,6 +74,7 @@ pub(super) fn routes() -> Vec<Route> {
         delete("/skein/v1/nodes/{node}", Operator, nodes::remove),
         post("/skein/v1/nodes/{node}/drain", Operator, nodes::drain).repairs(),
         post("/skein/v1/nodes/{node}/evacuate", Operator, nodes::evacuate),
+        post("/skein/v1/nodes/{node}/catch_up", Operator, nodes::catch_up),
         post("/skein/v1/nodes/{node}/undrain", Operator, nodes::undrain).repairs(),
         get("/skein/v1/nodes/{node}/limits", Operator, nodes::limits),
         get("/skein/v1/nodes/{node}/actors", Operator, nodes::actors).repairs(),

@@ -87,6 +87,19 @@ pub(super) async fn undrain(
     Ok(ok_true())
 }
 
+/// Responds once the node has made a change of the cluster store and applied it, which shows that its vote counts.
+pub(super) async fn catch_up(
+    State(state): State<ApiState>,
+    Path(name): Path<String>,
+    parts: Parts,
+) -> Result<Response, ApiError> {
+    if let Some(answer) = forward_to_node(&state, &name, &parts).await? {
+        return Ok(answer);
+    }
+    state.node().cluster_store.catch_up().await?;
+    Ok(ok_true())
+}
+
 /// Gives the node's deployed Machines without volumes successors on other nodes, and responds when these serve.
 pub(super) async fn evacuate(
     State(state): State<ApiState>,
