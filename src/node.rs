@@ -4,6 +4,7 @@ mod actors;
 mod bird_config;
 mod check;
 pub(crate) mod move_volumes;
+pub(crate) mod quorum;
 mod recover;
 pub(crate) mod remove;
 mod token;

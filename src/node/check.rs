@@ -5,6 +5,7 @@ use skein_api_client::Client;
 use skein_api_types::servers::LinkCheckJson;
 use tokio::task::JoinSet;
 
+use super::quorum::QuorumReport;
 use crate::ctx::Ctx;
 use crate::out::{self, Table};
 use crate::telemetry::CollectorReport;
@@ -21,7 +22,9 @@ pub(super) async fn run(client: &Client, ctx: &Ctx) -> anyhow::Result<()> {
         let call = client.check_node(&node.name);
         async move { (node.name, call.await) }
     };
-    let mut answers = client.nodes().await?.into_iter().map(check).collect::<JoinSet<_>>().join_all().await;
+    let nodes = client.nodes().await?;
+    let quorum = QuorumReport::of(&nodes);
+    let mut answers = nodes.into_iter().map(check).collect::<JoinSet<_>>().join_all().await;
     answers.sort_by(|(a, _), (b, _)| a.cmp(b));
     let mut links = Vec::new();
     let mut changes = Vec::new();
@@ -43,13 +46,14 @@ pub(super) async fn run(client: &Client, ctx: &Ctx) -> anyhow::Result<()> {
     let report = CollectorReport::ask(client).await?;
     if ctx.json {
         out::json(
-            &serde_json::json!({ "links": links, "changes": changes, "collectors": report.collectors }),
+            &serde_json::json!({ "links": links, "changes": changes, "collectors": report.collectors, "quorum": quorum }),
         )?;
     } else {
         table(&links).print()?;
         links.iter().filter_map(loss_warning).for_each(|warning| out::note(&warning));
         links.iter().filter_map(untested_warning).for_each(|warning| out::note(&warning));
         report.warn();
+        out::note(&quorum.describe());
         changes.iter().for_each(|change| out::note(change));
     }
     ensure!(changes.is_empty(), "the network between the nodes is not in order");
