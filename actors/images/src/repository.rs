@@ -10,6 +10,7 @@ use skein_cluster::BoxFuture;
 use skein_entropy as entropy;
 use skein_model::facts::{Command, Image};
 use skein_model::image::{Blob, Digest};
+use skein_model::suspicion::Proximity as _;
 use skein_model::{AppId, NodeNumber, OrgId};
 
 use crate::blobs::{PartialBlob, digest_of};
@@ -160,7 +161,8 @@ impl Images {
         }
     }
 
-    /// Returns the node that has the second copy; `None` if no other node is alive and has room.
+    /// Returns the node that has the second copy, in another region if possible; `None` if no other node is alive and has
+    /// room.
     async fn copy_to_peer(
         &self,
         app: AppId,
@@ -168,7 +170,14 @@ impl Images {
         blobs: &[Blob],
     ) -> Result<Option<NodeNumber>, ImageError> {
         let mut failure = None;
-        for node in self.live_peers(|node| self.can_store(node)) {
+        let facts = self.facts();
+        let region = |node| facts.node(node).map(|node| node.region);
+        let mut peers = self.live_peers(|node| self.can_store(node));
+        let proximity = self.0.config.backhaul.proximity();
+        peers.sort_by_cached_key(|node| {
+            (proximity.suspect(*node), region(*node) == region(self.0.config.node))
+        });
+        for node in peers {
             let query: ImageQuery =
                 ImageQuery::Copy { app, org, image: blobs[0].digest, blobs: blobs.to_vec() };
             match self.ask(node, query, TRANSFER_TIMEOUT).await.flatten() {

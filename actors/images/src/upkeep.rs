@@ -1,7 +1,7 @@
 //! Reconciles a node's images with the cluster store: makes lost copies again, reports what the node holds and uses, and
 //! removes unused images and files.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use skein_cluster::identity::sha256;
 use skein_model::facts::{Command, Facts, Image, Release, Work};
 use skein_model::image::Digest;
 use skein_model::machine::MachineConfig;
-use skein_model::{AppId, NodeNumber, OrgId};
+use skein_model::{AppId, NodeNumber, OrgId, RegionCode};
 use skein_progress as progress;
 use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
@@ -21,7 +21,6 @@ use crate::handle::Images;
 use crate::trees::{age, real_time};
 
 const INTERVAL: Duration = Duration::from_secs(2);
-const COPIES: usize = 2;
 /// How long an unused image is kept, and an upload that no manifest has followed.
 const KEEP_UNUSED: Duration = Duration::from_secs(24 * 3600);
 /// How long an unpacked image is kept without a Machine, for the next step of a deploy or its undoing.
@@ -52,21 +51,24 @@ async fn repeat<F: Future<Output = Result<(), ImageError>>>(duty: impl Fn() -> F
     }
 }
 
-/// The live nodes that have to make a copy. Each image has its own order of nodes, so that copies spread.
-fn copiers(
+/// The live node that has to make a copy, so that there are two, in two regions if the cluster has them. Each image has its
+/// own order of nodes, so that copies spread.
+fn copier(
     image: &Image,
-    live: &BTreeSet<NodeNumber>,
+    live: &BTreeMap<NodeNumber, RegionCode>,
     can_store: impl Fn(NodeNumber) -> bool,
-) -> Vec<NodeNumber> {
-    let held = image.holders.intersection(live).count();
-    if held == 0 || held >= COPIES {
-        return Vec::new();
+) -> Option<NodeNumber> {
+    let held = Vec::from_iter(image.holders.iter().filter_map(|node| live.get(node)));
+    let home = *held.first()?;
+    if held.iter().any(|region| *region != home) {
+        return None;
     }
-    let mut others: Vec<NodeNumber> =
-        live.difference(&image.holders).copied().filter(|node| can_store(*node)).collect();
-    others.sort_by_cached_key(|node| sha256(format!("{} {node}", image.digest).as_bytes()));
-    others.truncate(COPIES - held);
-    others
+    live.iter()
+        .filter(|(node, region)| {
+            !image.holders.contains(node) && can_store(**node) && (held.len() == 1 || *region != home)
+        })
+        .min_by_key(|(node, region)| (*region == home, sha256(format!("{} {node}", image.digest).as_bytes())))
+        .map(|(node, _)| *node)
 }
 
 /// The images that nothing keeps. `needed` are those in the configurations that the node knows.
@@ -110,10 +112,14 @@ impl Images {
     async fn make_copies(&self) -> Result<(), ImageError> {
         let facts = self.facts();
         let own = self.0.config.node;
-        let live = facts.nodes().map(|node| node.number).filter(|node| self.is_alive(*node)).collect();
+        let live = facts
+            .nodes()
+            .filter(|node| self.is_alive(node.number))
+            .map(|node| (node.number, node.region))
+            .collect();
         let mut result = Ok(());
         for image in
-            facts.images().filter(|image| copiers(image, &live, |node| self.can_store(node)).contains(&own))
+            facts.images().filter(|image| copier(image, &live, |node| self.can_store(node)) == Some(own))
         {
             result = result.and(self.fetch((image.app, image.digest), &image.blobs, None).await);
         }
@@ -255,16 +261,25 @@ mod tests {
         }
     }
 
+    /// Node 5 is full. The nodes from 6 on are in another region.
+    fn copier_among(live: &[u32]) -> Option<u32> {
+        let place = |node: &u32| (NodeNumber(*node), if *node < 6 { "iad" } else { "lhr" }.parse().unwrap());
+        copier(&image(1), &live.iter().map(place).collect(), |node| node.0 != 5).map(|node| node.0)
+    }
+
     #[test]
     fn one_live_node_replaces_a_lost_copy() {
-        let has_room = |node| node < NodeNumber(5);
-        let copiers =
-            |live: &[u32]| copiers(&image(1), &live.iter().copied().map(NodeNumber).collect(), has_room);
-        assert_eq!(copiers(&[1, 5]), [], "the other node is full");
-        assert_eq!(copiers(&[1, 2, 3]), []);
-        assert_eq!(copiers(&[1]), []);
-        assert_eq!(copiers(&[3, 4]), [], "no node can send it");
-        assert!(matches!(copiers(&[1, 3, 4])[..], [NodeNumber(3 | 4)]));
+        assert_eq!(copier_among(&[1, 5]), None, "the other node is full");
+        assert_eq!(copier_among(&[1, 2, 3]), None);
+        assert_eq!(copier_among(&[1]), None);
+        assert_eq!(copier_among(&[3, 4]), None, "no node can send it");
+        assert!(matches!(copier_among(&[1, 3, 4]), Some(3 | 4)));
+    }
+
+    #[test]
+    fn second_region_gets_a_copy() {
+        assert_eq!(copier_among(&[1, 3, 4, 6]), Some(6));
+        assert_eq!(copier_among(&[1, 2, 6]), Some(6));
     }
 
     #[test]
