@@ -19,6 +19,7 @@ mod outgoing;
 mod parts;
 mod peer;
 mod peers;
+mod removal;
 mod restart;
 mod serve;
 mod share;
@@ -52,7 +53,10 @@ use parts::{BackhaulParts, Handlers};
 use peer::Peer;
 pub use peers::{PeerReport, Peers};
 use quinn::{ConnectionError, Endpoint};
+pub use removal::RemovalEvidence;
+use removal::Witness;
 use share::Priority;
+use skein_model::facts::Facts;
 use skein_model::region::Regions;
 use skein_model::wire::{Frame, Open, Outbound, OutboundDatagrams, Preamble};
 use skein_model::{AppId, NodeLabel, NodeNumber};
@@ -75,10 +79,6 @@ use crate::{BoxFuture, link};
 use skein_clock as clock;
 use skein_entropy as entropy;
 use skein_entropy::Entropy;
-
-/// How many refusals in a row this node needs before it accepts that it was removed. A single
-/// member may not know yet that the key was admitted again.
-const REMOVAL_REFUSALS: u32 = 3;
 
 fn process_id() -> [u8; 16] {
     let mut process_id = entropy::secret::<16>();
@@ -173,7 +173,8 @@ impl Backhaul {
             peers_lock: Mutex::new(()),
             fenced: ArcSwap::default(),
             known_nodes,
-            removal_refusals: watch::Sender::new(0),
+            witness: ArcSwap::default(),
+            removal_evidence: watch::Sender::default(),
             connects_on_demand: watch::Sender::new(false),
             handlers: OnceLock::new(),
             serving: watch::channel(false).0,
@@ -293,14 +294,13 @@ impl Backhaul {
         }
     }
 
-    /// Returns once other members refuse this node because it was removed from the cluster, and no
-    /// member accepts it.
-    pub async fn until_removed(&self) {
-        let refused =
-            self.0.removal_refusals.subscribe().wait_for(|count| *count >= REMOVAL_REFUSALS).await.is_ok();
-        if !refused {
-            std::future::pending().await
-        }
+    /// Sets what this node tells a node whose key is fenced.
+    pub fn set_membership(&self, facts: Arc<Facts>, voters: Vec<NodeNumber>) {
+        self.0.witness.store(Arc::new(Witness { facts, voters }));
+    }
+
+    pub fn removal_evidence(&self) -> watch::Receiver<RemovalEvidence> {
+        self.0.removal_evidence.subscribe()
     }
 
     /// Opens a stream for a request and sends its first frame. Dials the peer if there is no

@@ -203,8 +203,7 @@ impl NodeHandle {
         Ok(())
     }
 
-    /// Returns once this node was removed from the cluster: its own cluster store says so, or the other members refuse
-    /// its connections.
+    /// Returns once this node was removed from the cluster: its own cluster store says so, or another member proves it.
     pub async fn until_removed(&self) {
         let mut states = self.cluster_store.watch();
         let removed_in_cluster_store = async {
@@ -214,8 +213,22 @@ impl NodeHandle {
         };
         tokio::select! {
             () = removed_in_cluster_store => {}
-            () = self.backhaul.until_removed() => {}
+            () = self.until_removal_is_proven() => {}
         }
+    }
+
+    async fn until_removal_is_proven(&self) {
+        let mut evidence = self.backhaul.removal_evidence();
+        evidence.mark_changed();
+        // The sender lives as long as the backhaul, and a member repeats its proof at each dial.
+        while evidence.changed().await.is_ok() {
+            match self.cluster_store.certain_state().await {
+                Ok(facts) if evidence.borrow().is_conclusive(&facts) => return,
+                Ok(_) => {}
+                Err(error) => tracing::warn!(%error, "this node can't tell whether it was removed"),
+            }
+        }
+        std::future::pending().await
     }
 
     /// Ends the drain: the node accepts requests again.

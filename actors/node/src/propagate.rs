@@ -67,16 +67,17 @@ pub(super) async fn nodes(
     states.mark_changed();
     loop {
         tokio::select! {
-            () = cancel.cancelled() => return,
-            changed = states.changed() => {
-                if changed.is_err() {
-                    return;
+                    () = cancel.cancelled() => return,
+                    changed = states.changed() => {
+                        if changed.is_err() {
+                            return;
+                        }
+                        let (_, state) = states.borrow_and_update().clone();
+        backhaul.set_membership(Arc::clone(&state), cluster_store.status().voters);
+                        apply_nodes(&state, own, &backhaul, &links, &gossip);
+                    }
+                    Ok(()) = members.changed() => {}
                 }
-                let (_, state) = states.borrow_and_update().clone();
-                apply_nodes(&state, own, &backhaul, &links, &gossip);
-            }
-            Ok(()) = members.changed() => {}
-        }
         let known = members.borrow_and_update().clone();
         backhaul.set_dead(&known.iter().filter(|(_, node)| !node.alive).map(|(number, _)| *number).collect());
         progress::succeeded();

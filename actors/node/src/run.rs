@@ -36,7 +36,6 @@ use self::restart::Handover;
 use self::serve::Listeners;
 pub use self::serve::{Api, ApiTask};
 use self::services::Services;
-pub use self::shutdown::Removed;
 use self::shutdown::{ShutdownCause, Signals, stop};
 use self::sockets::Sockets;
 use super::api_calls::ApiCalls;
@@ -46,6 +45,7 @@ use super::events::Events;
 use super::founding::FoundingRecord;
 use super::handle::NodeHandle;
 use super::keeper::Keeper;
+use super::removed::Removed;
 use super::{bootstrap, cores, files};
 
 /// Creates the runtime of a node, with the configured number of threads.
@@ -86,6 +86,7 @@ impl Node {
 
         let address = prepared.config.advertised(sockets.backhaul.local_addr()?);
         let found = bootstrap::obtain_identity(&prepared.config, address).await?;
+        Removed::check(&prepared.data_dir, &found.identity)?;
         let telemetry = prepared.start_telemetry(&found)?;
         if let Err(error) = raised {
             tracing::warn!(%error, "the limit of open files can't be raised");
@@ -160,8 +161,8 @@ impl Node {
         let node = serve::serve(&prepared, &cluster, assembled, listeners, &tasks, api).await?;
 
         let cause = ShutdownCause::wait(signals, &prepared.config, &node, &cluster.root).await?;
-        // The private network ends before the last flush.
-        if node.events.exporter().has(Collectors::Inside) {
+        // The private network ends before the last flush. A removed node no longer reaches it.
+        if cause != ShutdownCause::Removed && node.events.exporter().has(Collectors::Inside) {
             node.events.flush(Collectors::Inside).await;
         }
         stop(cause, &node, &handover, &cluster.root, &tasks).await;

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use imbl::OrdMap;
-use quinn::Endpoint;
+use quinn::{ConnectionError, Endpoint};
 use skein_model::NodeNumber;
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, watch};
@@ -20,6 +20,7 @@ use super::counters::Counters;
 use super::endpoint::{Cores, QuicSettings};
 use super::peer::Peer;
 use super::peers::Peers;
+use super::removal::{RemovalEvidence, Witness};
 use super::types::{BackhaulConfig, Inbound, JoinPolicy};
 use crate::identity::Identity;
 use crate::link::LinkTable;
@@ -60,8 +61,8 @@ pub(super) struct BackhaulParts {
     /// The SHA-256 of the public keys of removed nodes.
     pub(super) fenced: ArcSwap<BTreeSet<[u8; 32]>>,
     pub(super) known_nodes: super::tls::KnownNodes,
-    /// The number of times in a row that members refused this node because it was removed.
-    pub(super) removal_refusals: watch::Sender<u32>,
+    pub(super) witness: ArcSwap<Witness>,
+    pub(super) removal_evidence: watch::Sender<RemovalEvidence>,
     /// See [`Backhaul::connect_on_demand`].
     pub(super) connects_on_demand: watch::Sender<bool>,
     pub(super) handlers: OnceLock<Handlers>,
@@ -122,13 +123,14 @@ impl BackhaulParts {
         self.handlers.get()
     }
 
-    /// Records that a member refused this node because it was removed.
-    pub(super) fn record_removal_refusal(&self) {
+    /// Records whether `peer` has closed a connection because this node was removed.
+    pub(super) fn record_close(&self, peer: NodeNumber, end: &ConnectionError) {
         let accepted = |conn: &Arc<Conn>| {
             conn.accepted.load(Ordering::Relaxed) && conn.connection.close_reason().is_none()
         };
-        let accepted_by_another = self.peers.load().values().any(|peer| peer.conns().iter().any(accepted));
-        self.removal_refusals.send_modify(|count| *count = if accepted_by_another { 0 } else { *count + 1 });
+        let is_accepted = || self.peers.load().values().any(|peer| peer.conns().iter().any(accepted));
+        self.removal_evidence
+            .send_if_modified(|evidence| evidence.record(self.identity.number(), peer, end, is_accepted));
     }
 
     /// Returns the interval between probes of an idle peer.

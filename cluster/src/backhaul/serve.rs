@@ -8,10 +8,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use quinn::{Connection, ConnectionError, Incoming, RecvStream, SendStream, VarInt};
 use rustls_pki_types::CertificateDer;
-use skein_model::NodeNumber;
 use skein_model::wire::{ALPN, CREDITS_ALPN, Frame, JOIN_ALPNS, Open, RefuseReason, ZSTD_ALPN};
 
-use super::close_codes::{NOT_A_MEMBER, OWN_IDENTITY, PEER_TIMED_OUT, REMOVED};
+use super::close_codes::{NOT_A_MEMBER, OWN_IDENTITY, PEER_TIMED_OUT};
 use super::compression;
 use super::conn::{Conn, Probes};
 use super::counters::count;
@@ -131,7 +130,7 @@ fn verify_member(shared: &BackhaulParts, connection: &Connection) -> Result<Peer
         return refused(format!("it claims to be node {}, which is this node", peer_identity.number));
     }
     if shared.fenced.load().contains(&peer_identity.key_hash) {
-        return Err((REMOVED, removal_reason(peer_identity.number)));
+        return Err(shared.witness.load().refuse(peer_identity.number));
     }
     let registered_hash =
         shared.peers.load().get(&peer_identity.number).and_then(|peer| peer.registered_key_hash());
@@ -139,17 +138,6 @@ fn verify_member(shared: &BackhaulParts, connection: &Connection) -> Result<Peer
         return refused(format!("node {} has another key in the cluster store", peer_identity.number));
     }
     Ok(peer_identity)
-}
-
-fn removal_reason(node: NodeNumber) -> String {
-    format!("node {node} was removed")
-}
-
-/// Whether a member closed the connection because this node, `own`, was removed from the cluster.
-pub(super) fn is_removal(end: &ConnectionError, own: NodeNumber) -> bool {
-    let ConnectionError::ApplicationClosed(closed) = end else { return false };
-    // Members of version 0.1 send only the text.
-    closed.error_code == REMOVED || closed.reason == removal_reason(own).as_bytes()
 }
 
 /// Returns the identity in the peer's certificate. TLS has already verified the chain.

@@ -175,6 +175,14 @@ impl ClusterStore {
         Arc::clone(&self.0.published.borrow().1)
     }
 
+    /// As [`Self::state`]. On the only voter, it includes the entries that it has yet to commit, as after a recovery.
+    pub async fn certain_state(&self) -> std::io::Result<Arc<Facts>> {
+        if !self.view().is_only_voter() {
+            return Ok(self.state());
+        }
+        Ok(self.0.comparison.at_log_end().await.map_err(std::io::Error::other)?.state.into())
+    }
+
     /// Returns the index of the last entry applied on this node; 0 for none.
     pub fn applied(&self) -> u64 {
         self.0.published.borrow().0
@@ -296,9 +304,8 @@ impl ClusterStore {
         self.0.disk.disk_space.syncs()
     }
 
-    /// Stops Raft and closes the file, which can then be opened again. Reads still work; writes
-    /// fail.
-    pub async fn shutdown(&self) {
+    /// Stops Raft, so that this node neither makes nor accepts a further change.
+    pub async fn stop_writes(&self) {
         self.0.stop.cancel();
         // Writes that wait for disk space fail. They were never acknowledged.
         self.0.disk.disk_space.stop_waiting();
@@ -306,6 +313,12 @@ impl ClusterStore {
         if let Err(error) = self.0.raft.shutdown().await {
             tracing::warn!(%error, "the cluster store's Raft instance ended with an error");
         }
+    }
+
+    /// Stops Raft and closes the file, which can then be opened again. Reads still work; writes
+    /// fail.
+    pub async fn shutdown(&self) {
+        self.stop_writes().await;
         self.0.comparison.log.mark.sync().await;
         self.0.disk.close().await;
     }

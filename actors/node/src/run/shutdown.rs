@@ -8,7 +8,6 @@ use std::time::Duration;
 use folder_tree::Anchor;
 use ractor::ActorRef;
 use skein_machine::Machines;
-use skein_model::NodeName;
 use skein_supervise::{SupervisorMessage, TaskGroup};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
@@ -16,6 +15,7 @@ use super::restart::{CLOSE_TIMEOUT, Handover};
 use crate::config::NodeConfig;
 use crate::handle::NodeHandle;
 use crate::own_address;
+use crate::removed::Removed;
 
 /// How long each component may take to stop.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -40,14 +40,6 @@ pub(super) enum ShutdownCause {
     /// A supervised task kept failing, so the supervisor has ended with all its tasks.
     Failed,
 }
-
-/// The error with which a node ends that no restart can help.
-#[derive(Debug, thiserror::Error)]
-#[error(
-    "the node {0} was removed from the cluster, and its Machines with it; to use this server again, give it an empty \
-     `data_dir` and a new token (`skein node token`)"
-)]
-pub struct Removed(NodeName);
 
 impl ShutdownCause {
     /// Waits for a cause to shut down.
@@ -84,7 +76,7 @@ impl ShutdownCause {
                  at {address}. A copied data directory is not a separate node: stop one of the two processes, or start it \
                  with an empty directory and `--join`"
             ),
-            Self::Removed => Err(Removed(name.clone()).into()),
+            Self::Removed => Err(removed(node).into()),
             Self::DataDirChanged => anyhow::bail!(
                 "{} is no longer the directory with which the node {name} has started: a disk was mounted or unmounted \
                  there, or it was moved or removed. Start the node again",
@@ -107,6 +99,27 @@ impl ShutdownCause {
             Self::Failed => "one of its tasks failed repeatedly",
         }
     }
+}
+
+fn removed(node: &NodeHandle) -> Removed {
+    Removed::new(&node.config.data_dir, &node.identity, &node.cluster_store.state())
+}
+
+/// Ends changes, clients and Machines at once, since a Machine can take minutes to stop.
+async fn stop_after_removal(node: &NodeHandle) {
+    node.record.send_modify(|record| record.draining = true);
+    if let Err(error) = skein_cluster::disk::blocking(|| removed(node).record(&node.identity)) {
+        tracing::warn!(
+            error = format!("{error:#}"),
+            "at its next start the node runs until a member refuses it"
+        );
+    }
+    tokio::join!(
+        node.cluster_store.stop_writes(),
+        node.edge.shutdown(STOP_TIMEOUT),
+        node.machines.stop_all(Machines::LONGEST_STOP)
+    );
+    skein_control::destroy_everything(&node.machines, STOP_TIMEOUT).await;
 }
 
 async fn until_replaced(data_dir: &Arc<Anchor>) {
@@ -209,10 +222,10 @@ pub(super) async fn stop(
         tracing::warn!(%error, "the drain did not finish");
     }
     if cause == ShutdownCause::Removed {
-        node.machines.stop_all(Machines::LONGEST_STOP).await;
-        skein_control::destroy_everything(&node.machines, STOP_TIMEOUT).await;
+        stop_after_removal(node).await;
+    } else {
+        node.edge.shutdown(close_timeout).await;
     }
-    node.edge.shutdown(close_timeout).await;
     // Otherwise the Machines keep running, and a node that restarts within the grace period takes them over.
     if config.adopt_grace().is_zero()
         || matches!(

@@ -73,9 +73,7 @@ impl Peer {
                 reason = serve::serve_connection(&task_shared, &peer, &conn) => reason,
                 never = send_credits(&conn) => match never {},
             };
-            if serve::is_removal(&reason, task_shared.identity.number()) {
-                task_shared.record_removal_refusal();
-            }
+            task_shared.record_close(peer.number, &reason);
             if peer.remove_connection(&conn) {
                 count(&task_shared.counters.lost_connections);
                 tracing::info!(peer = %peer.label(), %reason, "backhaul connection lost");

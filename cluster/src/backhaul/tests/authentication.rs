@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use super::super::*;
 use super::setup::*;
+use crate::backhaul::removal::tests::facts;
 use crate::identity::Authority;
 
 /// Connects to node 1 of `cluster` with this configuration and returns the reason why the
@@ -148,6 +149,7 @@ async fn fenced_key_is_disconnected_and_refused() {
     let (cluster, [a, b, c]) = Cluster::start_nodes();
     assert_eq!(b.echo(1, "in").await.unwrap(), "\u{2}in");
     assert_eq!(b.echo(3, "in").await.unwrap(), "\u{2}in");
+    a.backhaul.set_membership(facts(3, &[2]).into(), vec![number(1)]);
     a.backhaul.set_fenced(BTreeSet::from([b.identity.key_hash()]));
     a.backhaul.set_peers(&cluster.peers.without(&number(2)));
     let refused = b.backhaul.ask(number(1), Query::Ping, Duration::from_secs(2)).await;
@@ -156,14 +158,12 @@ async fn fenced_key_is_disconnected_and_refused() {
     assert_eq!(a.echo(2, "x").await, Err(AskError::Open(OpenError::Unknown(number(2)))));
     assert_eq!(a.echo(3, "x").await.unwrap(), "\u{1}x");
     assert_eq!(c.echo(1, "x").await.unwrap(), "\u{3}x");
-    // The node accepts its removal only when no member accepts its connections any more.
-    let removed = tokio::time::timeout(Duration::ZERO, b.backhaul.until_removed()).await;
-    assert!(removed.is_err(), "node 3 still accepts node 2");
-    c.backhaul.set_fenced(BTreeSet::from([b.identity.key_hash()]));
-    c.backhaul.set_peers(&cluster.peers.without(&number(2)));
-    tokio::time::timeout(DEADLINE, b.backhaul.until_removed())
+    let mut evidence = b.backhaul.removal_evidence();
+    let removed = evidence.wait_for(|evidence| evidence.is_conclusive(&facts(3, &[])));
+    tokio::time::timeout(DEADLINE, removed)
         .await
-        .expect("node 2 learns that it was removed");
+        .expect("node 2 learns it although node 3 accepts it")
+        .unwrap();
 }
 
 #[tokio::test]
