@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use anyhow::Context as _;
 use clap::Args;
+use skein_model::NodeName;
 use skein_node::{FoundingRecord, NodeConfig, recover as offline};
 
 use crate::out::{self, Confirmed};
@@ -17,6 +18,9 @@ pub(crate) struct RecoverArgs {
     /// The node's data directory
     #[arg(long, default_value = "skein-data")]
     data_dir: PathBuf,
+    /// The nodes that are lost for good; required with five voters [default: all other voters]
+    #[arg(long, value_name = "NODE", value_delimiter = ',', conflicts_with = "instead")]
+    lost: Vec<NodeName>,
     /// Gives up the node's Machines instead, whose store was lost or damaged; the cluster store stays as it is
     #[arg(long, group = "instead")]
     machines: bool,
@@ -79,7 +83,7 @@ pub(crate) async fn recover(args: RecoverArgs) -> anyhow::Result<()> {
         }
         return Ok(());
     }
-    let survivor = offline::Survivor::open(&data_dir).await?;
+    let survivor = offline::Survivor::open(&data_dir, &args.lost).await?;
     if !args.confirmed.confirm_irreversible(&survivor.to_string())? {
         return Ok(());
     }
@@ -89,6 +93,9 @@ pub(crate) async fn recover(args: RecoverArgs) -> anyhow::Result<()> {
         "start {name} now; it leads the cluster store alone until there are three nodes again. The operator's token is in {}",
         token.display()
     ));
+    out::note(
+        "keep the removed servers off or out of DNS: until they reach this side, they run their Machines and may accept changes",
+    );
     Ok(())
 }
 

@@ -6,12 +6,13 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail, ensure};
 use skein_cluster::identity::Identity;
-use skein_model::NodeName;
 use skein_model::facts::Command;
+use skein_model::{NodeName, NodeNumber};
 use skein_storage::cluster_store::Recovery;
 use skein_storage::store::{Store, StoreError};
 
 use super::bootstrap::{CLUSTER_STORE, MACHINES};
+use super::removed::Removed;
 use super::{OPERATOR_TOKEN, files, operator_token};
 
 /// The missing or damaged Machine store of a stopped node. Its `Display` output explains the consequences of giving the
@@ -170,6 +171,7 @@ impl DivergedClusterStore {
 #[derive(Debug)]
 pub struct Survivor {
     data_dir: PathBuf,
+    lost: Vec<NodeNumber>,
     name: NodeName,
     cluster_store: Recovery,
 }
@@ -179,30 +181,66 @@ impl fmt::Display for Survivor {
         let Self { name, cluster_store, .. } = self;
         let (term, index) = self.cluster_store.last_entry();
         let name_of = |number| cluster_store.state().node_label(number).to_string();
-        let lost: Vec<String> = cluster_store.other_voters().into_iter().map(name_of).collect();
+        let lost: Vec<String> = self.lost.iter().copied().map(name_of).collect();
         write!(
             f,
             "{name} becomes the cluster store's only voter. These nodes are removed for good with their Machines and volumes, even if \
              they still run: {}. What they agreed on and {name} has not received is lost. {name} knows all up to entry \
              {index} of term {term}: if several nodes are left, recover the one with the highest term, and of these the \
-             one with the highest entry.",
+             one with the highest entry.\nA removed node ends once it reaches a node of this side. Until then it runs its \
+             Machines and serves its clients, and several of them accept changes, which are lost afterwards. So turn these \
+             servers off, or take them out of DNS. Never recover one of them too: both sides would stay separate clusters.",
             lost.join(", ")
         )
     }
+}
+
+/// The nodes to remove. Of three voters without a quorum only one is left, but of five there can be two.
+fn lost_nodes(
+    cluster_store: &Recovery,
+    own: &NodeName,
+    named: &[NodeName],
+) -> anyhow::Result<Vec<NodeNumber>> {
+    let facts = cluster_store.state();
+    let others = cluster_store.other_voters();
+    let list = Vec::from_iter(others.iter().map(|voter| facts.node_label(*voter).to_string())).join(", ");
+    if named.is_empty() {
+        ensure!(
+            others.len() <= 3,
+            "the other voters are {list}; name those that are lost, with --lost NODE,NODE"
+        );
+        return Ok(others);
+    }
+    ensure!(!named.contains(own), "{own} is the node that is recovered, and can't be lost");
+    let mut lost = Vec::new();
+    for name in named {
+        let node = facts.node_named(name);
+        lost.push(
+            node.with_context(|| format!("there is no node {name}; the other voters are {list}"))?.number,
+        );
+    }
+    ensure!(
+        others.iter().filter(|voter| lost.contains(voter)).count() * 2 >= cluster_store.voter_count(),
+        "the remaining voters are a quorum; start them, and remove the lost nodes with `skein node remove NODE`"
+    );
+    Ok(lost)
 }
 
 impl Survivor {
     /// Opens the files of a node that does not run.
     ///
     /// # Errors
-    /// When there is no node, the node runs, or it is the cluster store's only voter already.
-    pub async fn open(data_dir: &Path) -> anyhow::Result<Self> {
+    /// When there is no node, the node runs or was removed, it is the cluster store's only voter already, or the loss of
+    /// the `lost` nodes leaves a quorum.
+    pub async fn open(data_dir: &Path, lost: &[NodeName]) -> anyhow::Result<Self> {
+        Removed::check(data_dir, &identity(data_dir)?)?;
         let (name, cluster_store) = open_cluster_store(data_dir).await?;
         ensure!(
             !cluster_store.other_voters().is_empty(),
             "{name} is the cluster store's only voter already; start it"
         );
-        Ok(Self { data_dir: data_dir.to_owned(), name, cluster_store })
+        let lost = lost_nodes(&cluster_store, &name, lost)?;
+        Ok(Self { data_dir: data_dir.to_owned(), lost, name, cluster_store })
     }
 
     pub fn name(&self) -> &NodeName {
@@ -215,7 +253,7 @@ impl Survivor {
         let (text, token) = operator_token::generate();
         let path = self.data_dir.join(OPERATOR_TOKEN);
         files::write_bytes(&path, text.to_string().as_bytes())?;
-        let lost = self.cluster_store.other_voters().into_iter().map(|number| Command::RemoveNode { number });
+        let lost = self.lost.into_iter().map(|number| Command::RemoveNode { number });
         let commands = lost.chain([Command::CreateToken { token }]).collect();
         self.cluster_store.become_only_voter(commands).await?;
         Ok(path)

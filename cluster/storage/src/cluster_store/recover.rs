@@ -75,6 +75,10 @@ impl Recovery {
         &self.state
     }
 
+    pub fn voter_count(&self) -> usize {
+        self.voters.len()
+    }
+
     /// Returns the voters other than this node.
     pub fn other_voters(&self) -> Vec<NodeNumber> {
         self.voters.iter().map(|id| NodeNumber(*id)).filter(|number| *number != self.node).collect()
