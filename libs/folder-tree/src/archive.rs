@@ -17,7 +17,7 @@
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
-use std::fs::File;
+use std::fs::{File, Metadata};
 use std::io::{self, Read, Seek as _, SeekFrom, Write};
 use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
 use std::os::unix::fs::MetadataExt as _;
@@ -62,11 +62,18 @@ pub fn pack(from: &Path, to: &mut dyn Write, mut sent: Option<SentAhead>) -> io:
     if let Some(sent) = &mut sent {
         sent.scanner.begin()?;
     }
-    let is_sent = |file: &std::fs::Metadata| {
+    pack_except(from, to, |file| {
         sent.as_ref().is_some_and(|sent| {
             sent.scanner.is_settled(file) && sent.files.get(&FileId::of(file)) == Some(&Stamp::of(file))
         })
-    };
+    })
+}
+
+pub(crate) fn pack_except(
+    from: &Path,
+    to: &mut dyn Write,
+    is_sent: impl Fn(&Metadata) -> bool,
+) -> io::Result<()> {
     let mut packer = Packer::begin(to)?;
     walk(&resolve(from)?, |step| match step {
         Step::Enter(entry) => packer.numbers(&[DIRECTORY]).and_then(|()| packer.text(entry.name.as_bytes())),
@@ -126,7 +133,7 @@ impl<'a> Packer<'a> {
     }
 
     fn numbers(&mut self, numbers: &[u64]) -> io::Result<()> {
-        numbers.iter().try_for_each(|number| self.to.write_all(&number.to_be_bytes()))
+        write_numbers(self.to, numbers)
     }
 
     fn text(&mut self, text: &[u8]) -> io::Result<()> {
@@ -190,13 +197,23 @@ impl<'a> Packer<'a> {
     }
 }
 
+pub(crate) fn write_numbers(to: &mut dyn Write, numbers: &[u64]) -> io::Result<()> {
+    numbers.iter().try_for_each(|number| to.write_all(&number.to_be_bytes()))
+}
+
+pub(crate) fn read_number(from: &mut dyn Read) -> io::Result<u64> {
+    let mut bytes = [0; 8];
+    from.read_exact(&mut bytes)?;
+    Ok(u64::from_be_bytes(bytes))
+}
+
 fn copy_exactly(from: &mut dyn Read, to: &mut dyn Write, length: u64) -> io::Result<()> {
     let copied = io::copy(&mut from.take(length), to)?;
     if copied == length { Ok(()) } else { Err(io::ErrorKind::UnexpectedEof.into()) }
 }
 
 /// Creates the directory `to` from the output of [`pack`]. It takes files from `ahead`, which is the unpacked output of
-/// [`pack_ahead`].
+/// [`pack_ahead`], or the directory of [`apply_changes`](crate::apply_changes).
 ///
 /// # Errors
 /// When the stream is damaged or a file can't be written. The directory with the
@@ -244,9 +261,7 @@ struct Unpacker<'a> {
 
 impl Unpacker<'_> {
     fn number(&mut self) -> io::Result<u64> {
-        let mut bytes = [0; 8];
-        self.stream.read_exact(&mut bytes)?;
-        Ok(u64::from_be_bytes(bytes))
+        read_number(self.stream)
     }
 
     fn small_number(&mut self) -> io::Result<u32> {

@@ -6,7 +6,7 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
 use std::{fs, io};
 
-use rustix::fs::{AtFlags, unlinkat};
+use rustix::fs::{AtFlags, CWD, RenameFlags, renameat_with, syncfs, unlinkat};
 use rustix::io::Errno;
 
 use crate::metadata;
@@ -95,6 +95,17 @@ pub fn change_owner(directory: &Path, uid: u32, gid: u32) -> io::Result<()> {
 /// When the directory is missing, or the disk fails.
 pub fn sync_names(directory: &Path) -> io::Result<()> {
     File::open(directory).and_then(|directory| directory.sync_all()).map_err(|error| at(directory, &error))
+}
+
+/// Writes everything on the file system of a directory to its disk.
+pub fn sync_disk(directory: &Path) -> io::Result<()> {
+    File::open(directory).and_then(|directory| Ok(syncfs(directory)?)).map_err(|error| at(directory, &error))
+}
+
+/// Swaps two directories of one file system in one step, which is on the disk when this returns.
+pub fn exchange(one: &Path, other: &Path) -> io::Result<()> {
+    renameat_with(CWD, one, CWD, other, RenameFlags::EXCHANGE).map_err(|error| at(one, &error.into()))?;
+    sync_disk(one)
 }
 
 /// Follows the links in a trusted path. An operator may have moved a directory to another disk.
