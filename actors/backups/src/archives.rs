@@ -1,11 +1,11 @@
-//! Volumes and Machines on their way between nodes.
+//! Machines on their way between nodes, and volumes below format level 5.
 //!
 //! A node packs a volume into a compressed file, and the other node fetches that in parts. So a Machine is paused only
 //! for the local copy, however slow the link is. A volume that moves is sent ahead while its Machine runs, and only the
 //! changes follow after the Machine was stopped.
 
 use std::fs::File;
-use std::io::{self, BufWriter, Read, Write};
+use std::io::{self, BufWriter, Write};
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
@@ -13,13 +13,12 @@ use bytes::Bytes;
 use folder_tree::{Disk, IdShift, unfinished_name};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use skein_api_types::backups::BACKUP_TIMEOUT;
-use skein_cluster::BoxFuture;
 use skein_cluster::bulk::{PART_BYTES, Parts};
 use skein_entropy as entropy;
 use skein_machine::VolumeCopy;
 use skein_model::facts::Volume;
 use skein_model::wire::Query;
-use skein_model::{NodeNumber, VolumeId};
+use skein_model::{NodeNumber, VolumeId, codec};
 use tokio::io::AsyncWriteExt as _;
 use tokio::task::spawn_blocking;
 use tokio_util::io::ReaderStream;
@@ -28,8 +27,8 @@ use crate::error::BackupError;
 use crate::handle::Backups;
 use crate::requests::{Archive, Original, Outcome, Request, Transfer};
 use crate::store::ObjectChunks;
+use crate::streams::{COMPRESSION_LEVEL, decompress};
 
-const COMPRESSION_LEVEL: i32 = 1;
 /// An archive of up to this size may take from the disk's reserve, so that a node which is short of space can still
 /// list its Machines for a backup.
 const SMALL_BYTES: u64 = 1 << 20;
@@ -65,8 +64,11 @@ async fn remove(path: PathBuf) -> io::Result<()> {
 }
 
 impl Backups {
-    /// Answers [`Query::Archive`].
+    /// Answers [`Query::Archive`], which also asks for the parts of streams.
     pub async fn answer_part(&self, name: u64, offset: u64, length: u32) -> Result<Bytes, String> {
+        if let Some(part) = self.streams.part(name, offset / PART_BYTES).await {
+            return Ok(codec::encode(&part).into());
+        }
         let path = self.path(name);
         let mut bytes = vec![0; u64::from(length).min(PART_BYTES) as usize];
         let read = move || File::open(path)?.read_exact_at(&mut bytes, offset).map(|()| bytes.into());
@@ -74,67 +76,47 @@ impl Backups {
         part.map_err(|error| error.to_string())
     }
 
-    /// Fills the directory of a new volume of this node with files of another node.
-    pub fn copy_from<'a>(
-        &'a self,
+    pub(crate) async fn copy_by_archive(
+        &self,
         node: NodeNumber,
         original: Original,
-        to: &'a Volume,
-    ) -> BoxFuture<'a, Result<VolumeCopy, BackupError>> {
-        Box::pin(async move {
-            let ahead = self.ahead_of(&to.id);
-            let request = match original {
-                Original::Volume(original) if tokio::fs::try_exists(&ahead).await? => {
-                    Request::PackRest(Transfer { original, copy: to.id.clone() })
-                }
-                Original::Volume(_) | Original::Snapshot(..) => Request::Pack(original),
-            };
-            let copying = async {
-                let archive = self.pack_at(node, request).await?;
-                let copy = self.unpack(archive, to).await;
-                self.discard(archive).await;
-                copy
-            };
-            let copy = copying.await;
-            remove(ahead).await?;
+        to: &Volume,
+    ) -> Result<VolumeCopy, BackupError> {
+        let ahead = self.ahead_of(&to.id);
+        let request = match original {
+            Original::Volume(original) if tokio::fs::try_exists(&ahead).await? => {
+                Request::PackRest(Transfer { original, copy: to.id.clone() })
+            }
+            Original::Volume(_) | Original::Snapshot(..) => Request::Pack(original),
+        };
+        let copying = async {
+            let archive = self.pack_at(node, request).await?;
+            let copy = self.unpack(self.read(archive).await?, to).await;
+            self.discard(archive).await;
             copy
-        })
-    }
-
-    /// Sends the files of a volume to `node` while they are in use, so that [`Self::copy_from`] needs only the changes.
-    pub fn send_ahead<'a>(
-        &'a self,
-        original: &'a VolumeId,
-        copy: &'a VolumeId,
-        node: NodeNumber,
-    ) -> BoxFuture<'a, Result<(), BackupError>> {
-        Box::pin(async move {
-            let transfer = Transfer { original: original.clone(), copy: copy.clone() };
-            self.ask(node, Request::FetchAhead(transfer)).await.map(drop)
-        })
+        };
+        let copy = copying.await;
+        remove(ahead).await?;
+        copy
     }
 
     pub(crate) async fn fetch_ahead(&self, transfer: Transfer) -> Result<(), BackupError> {
-        let node = self
-            .facts()
-            .volume(&transfer.original)
-            .ok_or_else(|| BackupError::NotFound("volume".into()))?
-            .node;
+        let node = self.volume(&transfer.original)?.node;
         let ahead = self.ahead_of(&transfer.copy);
         let archive = self.pack_at(node, Request::PackAhead(transfer)).await?;
-        let files = self.decompress(archive).await;
-        self.discard(archive).await;
-        let mut files = files?;
         let directory = ahead.clone();
-        let unpack = move || folder_tree::unpack(&mut files, &directory, &IdShift::default(), None)?.finish();
-        let unpacked = spawn_blocking(unpack).await?;
+        let unpacking = decompress(self.read(archive).await?, move |files| {
+            folder_tree::unpack(files, &directory, &IdShift::default(), None)?.finish()
+        });
+        let unpacked = unpacking.await;
+        self.discard(archive).await;
         if unpacked.is_err() {
             remove(ahead).await?;
         }
-        Ok(unpacked?)
+        unpacked
     }
 
-    fn ahead_of(&self, copy: &VolumeId) -> PathBuf {
+    pub(crate) fn ahead_of(&self, copy: &VolumeId) -> PathBuf {
         self.config.directory.join(copy.as_str())
     }
 
@@ -171,8 +153,7 @@ impl Backups {
                     .await
                     .map(|()| (copy.clone(), None))?,
                 Original::Snapshot(id, apps) => {
-                    let found = machines.snapshot(&id).await?.filter(|snapshot| apps.contains(&snapshot.app));
-                    found.ok_or_else(|| BackupError::NotFound("snapshot".into()))?;
+                    self.accessible_snapshot(&id, &apps).await?;
                     machines.lock_snapshot(&id).await.map(|(directory, lock)| (directory, Some(lock)))?
                 }
             };
@@ -262,26 +243,20 @@ impl Backups {
         result.map(|()| archive)
     }
 
-    pub(crate) async fn unpack(&self, archive: Archive, to: &Volume) -> Result<VolumeCopy, BackupError> {
-        let mut files = self.decompress(archive).await?;
+    pub(crate) async fn unpack(
+        &self,
+        archive: ObjectChunks<'static>,
+        to: &Volume,
+    ) -> Result<VolumeCopy, BackupError> {
         let ahead = self.ahead_of(&to.id);
         let fill = |directory: PathBuf, shift| async move {
-            Ok(spawn_blocking(move || {
-                folder_tree::unpack(&mut files, &directory, &shift, Some(&ahead))?.finish()
+            let copy = decompress(archive, move |files| {
+                folder_tree::unpack(files, &directory, &shift, Some(&ahead))
             })
-            .await??)
+            .await?;
+            Ok(spawn_blocking(|| copy.finish()).await??)
         };
         self.config.machines.fill_new_volume(&to.id, to.app, fill).await
-    }
-
-    async fn decompress(&self, archive: Archive) -> Result<impl Read + use<>, BackupError> {
-        let is_remote = archive.node != self.config.node;
-        let local = if is_remote { self.spool(self.read(archive).await?).await? } else { archive };
-        let file = File::open(self.path(local.name));
-        if is_remote {
-            self.discard(local).await;
-        }
-        Ok(io::BufReader::new(zstd::Decoder::new(file?)?))
     }
 
     /// Removes what a broken transfer has left. Blocks.

@@ -1,6 +1,6 @@
 //! The handle of a node's backups, and the plan that the cluster store has for them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::{fmt, fs, io};
@@ -15,18 +15,22 @@ use skein_cluster::sealed::BACKUP_CONTEXT;
 use skein_cluster::{BoxFuture, ClusterViewReader};
 use skein_images::Images;
 use skein_locks::Locks;
-use skein_machine::Machines;
+use skein_machine::{Machines, VolumeSnapshot};
 use skein_model::facts::{BackupPlan, Command, DISKS_LEVEL, Facts, Volume};
-use skein_model::{NodeNumber, VolumeId};
+use skein_model::{AppId, NodeNumber, SnapshotId, VolumeId};
 use skein_storage::cluster_store::ClusterStore;
+use tokio_util::task::TaskTracker;
 
 use crate::cipher::PublicKey;
 use crate::error::BackupError;
 use crate::jobs::Jobs;
+use crate::meters::Meters;
 use crate::requests::Repositories;
 use crate::s3::RetryLimit;
 use crate::schedule::{maker, trouble};
+use crate::sessions::Sessions;
 use crate::store::{Store, directory_of};
+use crate::streams::Streams;
 
 const DEFAULT_INTERVAL_MS: u64 = 24 * 3_600_000;
 const DEFAULT_KEEP: u32 = 14;
@@ -61,6 +65,10 @@ pub struct Backups {
     /// What this node has sent of the volumes that are moving, by the original, with the id of its copy.
     pub(crate) sent_ahead: Arc<tokio::sync::Mutex<BTreeMap<VolumeId, (VolumeId, SentAhead)>>>,
     pub(crate) jobs: Jobs,
+    pub(crate) sessions: Arc<Sessions>,
+    pub(crate) streams: Streams,
+    pub(crate) meters: Meters,
+    pub(crate) tasks: TaskTracker,
 }
 
 impl fmt::Debug for Backups {
@@ -88,11 +96,28 @@ impl Backups {
             repository_locks: Arc::default(),
             sent_ahead: Arc::default(),
             jobs: Jobs::default(),
+            sessions: Arc::default(),
+            streams: Streams::default(),
+            meters: Meters::default(),
+            tasks: TaskTracker::new(),
         }
     }
 
     pub(crate) fn facts(&self) -> Arc<Facts> {
         self.config.cluster_store.state()
+    }
+
+    pub(crate) fn volume(&self, id: &VolumeId) -> Result<Arc<Volume>, BackupError> {
+        self.facts().volume(id).cloned().ok_or_else(|| BackupError::NotFound("volume".into()))
+    }
+
+    pub(crate) async fn accessible_snapshot(
+        &self,
+        id: &SnapshotId,
+        apps: &BTreeSet<AppId>,
+    ) -> Result<VolumeSnapshot, BackupError> {
+        let found = self.config.machines.snapshot(id).await?.filter(|snapshot| apps.contains(&snapshot.app));
+        found.ok_or_else(|| BackupError::NotFound("snapshot".into()))
     }
 
     /// Creates the directory for archives. Only the node can enter it, because volumes contain set-user-id programs.

@@ -10,7 +10,8 @@
 //! | `catalog`, `opened` | which objects make a backup |
 //! | `repository`, `volumes` | the repository of a volume, and what its node does with it |
 //! | `requests`, `peers`, `jobs` | what nodes ask of each other |
-//! | `archives` | volumes and Machines on their way between nodes |
+//! | `transfers`, `sessions`, `streams`, `meters` | volumes on their way between nodes, and their progress |
+//! | `archives` | Machines on their way, and volumes below format level 5 |
 //! | `create`, `schedule`, `upkeep` | makes a backup, and decides when |
 //! | `prune`, `retention` | removes old ones, and decides which |
 //! | `verify` | reads one through |
@@ -25,6 +26,7 @@ mod directory;
 mod error;
 mod handle;
 mod jobs;
+mod meters;
 mod opened;
 mod peers;
 mod placement;
@@ -35,7 +37,10 @@ mod restore;
 mod retention;
 mod s3;
 mod schedule;
+mod sessions;
 mod store;
+mod streams;
+mod transfers;
 mod trial;
 mod upkeep;
 mod verify;

@@ -31,8 +31,14 @@ impl Backups {
         if node == self.config.node {
             return self.carry_out(request).await;
         }
-        let is_short =
-            matches!(request, Request::PackMachines | Request::Discard(_) | Request::AddMachine(_));
+        let is_short = matches!(
+            request,
+            Request::PackMachines
+                | Request::Discard(_)
+                | Request::AddMachine(_)
+                | Request::CloseStream(_)
+                | Request::Copies
+        );
         if is_short || self.facts().level() < DISKS_LEVEL {
             return self.send(node, request).await;
         }
@@ -72,8 +78,16 @@ impl Backups {
 
     async fn dispatch(&self, request: Request) -> Result<Outcome, BackupError> {
         let machines = &self.config.machines;
-        if matches!(request, Request::AddVolume(..) | Request::Load { .. } | Request::AddMachine(_)) {
-            // These need their app, which may have been restored a moment ago.
+        if matches!(
+            request,
+            Request::AddVolume(..)
+                | Request::Load { .. }
+                | Request::AddMachine(_)
+                | Request::AddStreamedVolume { .. }
+                | Request::ReceiveAhead(_)
+                | Request::ReceiveBack(_)
+        ) {
+            // These need their app or their release, which may be a moment old.
             self.config.cluster_store.catch_up().await?;
         }
         match request {
@@ -95,7 +109,7 @@ impl Backups {
             Request::Discard(archive) => tokio::fs::remove_file(self.path(archive.name)).await?,
             Request::FetchAhead(transfer) => self.fetch_ahead(transfer).await?,
             Request::AddVolume(volume, archive) => {
-                self.register(self.unpack(archive, &volume).await?, volume).await?
+                self.register(self.unpack(self.read(archive).await?, &volume).await?, volume).await?
             }
             Request::Load { repositories, copy, password, volume } => {
                 self.register(self.load(&repositories, copy, password, &volume).await?, volume).await?;
@@ -105,6 +119,15 @@ impl Backups {
                 self.prune_repository(&repositories, volume, &needed, &released).await?;
             }
             Request::Retire(copy) => self.retire(copy).await?,
+            Request::SendRound(round) => return Ok(Outcome::Stream(self.begin_round(round))),
+            Request::CloseStream(name) => self.streams.close(name),
+            Request::ReceiveAhead(transfer) => self.receive_ahead(transfer).await?,
+            Request::ReceiveBack(transfer) => self.receive_back(transfer).await?,
+            Request::AddStreamedVolume { volume, node, stream } => {
+                let chunks = self.read_stream(node, stream, self.meters.begin(volume.app, &volume.id, 1));
+                self.register(self.unpack(chunks, &volume).await?, volume).await?;
+            }
+            Request::Copies => return Ok(Outcome::Copies(self.meters.read())),
         }
         Ok(Outcome::Done)
     }

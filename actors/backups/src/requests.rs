@@ -15,9 +15,10 @@ use skein_model::{AppId, NodeNumber, SnapshotId, VolumeId};
 use crate::catalog::{Object, StoredCopy};
 use crate::cipher::PublicKey;
 use crate::error::BackupError;
+use crate::meters::{CopyLabel, Reading};
 
 /// The pauses between the attempts of a query, in seconds. The backhaul finds a detour within them.
-const RETRY_PAUSES: [u64; 3] = [1, 2, 5];
+pub(crate) const RETRY_PAUSES: [u64; 3] = [1, 2, 5];
 
 /// The files for a new volume.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -56,6 +57,16 @@ impl Repositories {
 pub(crate) struct Transfer {
     pub(crate) original: VolumeId,
     pub(crate) copy: VolumeId,
+}
+
+/// One pass through the files of a transfer.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Round {
+    /// The rounds of one transfer have the same number.
+    pub(crate) session: u64,
+    pub(crate) original: Original,
+    /// The last round pauses the Machine, and ends with the tree.
+    pub(crate) is_last: bool,
 }
 
 /// It has no `Debug` output, because it can contain credentials.
@@ -98,6 +109,21 @@ pub(crate) enum Request {
     },
     /// The repository of this copy is damaged, and must get no further ones.
     Retire(StoredCopy),
+    /// Opens a stream. This and the following ones are from format level 5.
+    SendRound(Round),
+    CloseStream(u64),
+    /// As [`Self::FetchAhead`], in rounds.
+    ReceiveAhead(Transfer),
+    /// Replaces the files of the original by those of its copy.
+    ReceiveBack(Transfer),
+    /// As [`Self::AddVolume`], from a stream.
+    AddStreamedVolume {
+        volume: Volume,
+        node: NodeNumber,
+        stream: u64,
+    },
+    /// Asks for the progress of the copies that the node receives.
+    Copies,
 }
 
 /// The first two are encoded like the `Option` that nodes of format level 3 send.
@@ -107,6 +133,8 @@ pub(crate) enum Outcome {
     Packed(Archive),
     Saved(Object),
     UnderWay,
+    Stream(u64),
+    Copies(Vec<(CopyLabel, Reading)>),
 }
 
 #[derive(Debug, Serialize, Deserialize)]

@@ -14,8 +14,11 @@ use skein_model::{OrgId, VolumeId};
 use crate::catalog::{Object, StoredCopy, blob_part};
 use crate::error::BackupError;
 use crate::handle::Backups;
+use crate::meters::Reading;
 use crate::opened::Opened;
 use crate::requests::{Repositories, Request};
+use crate::store::ObjectChunks;
+use crate::streams::QUEUED_PARTS;
 
 impl Backups {
     pub fn restore(&self, request: RestoreBackup) -> BoxFuture<'_, Result<RestoredJson, BackupError>> {
@@ -47,9 +50,38 @@ impl Backups {
                 .map(drop);
         }
         let backup = backup.ok_or_else(|| BackupError::needs_key(original))?;
-        let archive = self.spool(backup.store.unseal(&backup.key, &object.name).await?).await?;
+        let chunks = backup.store.unseal(&backup.key, &object.name).await?;
+        if self.has_streams() {
+            return self.stream_archive(chunks, object.size, volume).await;
+        }
+        let archive = self.spool(chunks).await?;
         let added = self.ask(volume.node, Request::AddVolume(volume, archive)).await;
         self.discard(archive).await;
+        added.map(drop)
+    }
+
+    /// Passes an archive of the store on to the node of `volume`, which also reports a failure to read it.
+    async fn stream_archive(
+        &self,
+        chunks: ObjectChunks<'_>,
+        total: u64,
+        volume: Volume,
+    ) -> Result<(), BackupError> {
+        let producer = self.streams.open(QUEUED_PARTS);
+        producer.meter.set(Reading { done: 0, total });
+        let stream = producer.name;
+        let sending = async {
+            let result = producer.forward(chunks).await;
+            producer.end(result).await;
+        };
+        let adding = async {
+            let added = self
+                .ask(volume.node, Request::AddStreamedVolume { volume, node: self.config.node, stream })
+                .await;
+            self.streams.close(stream);
+            added
+        };
+        let (added, ()) = tokio::join!(adding, sending);
         added.map(drop)
     }
 

@@ -20,7 +20,13 @@ const SWEEP_MS: u64 = 3_600_000;
 impl Backups {
     /// Makes the backups that are due, until it is cancelled.
     pub async fn run(self, cancel: CancellationToken) {
-        let work = async move {
+        let tidying = async {
+            loop {
+                clock::next_tick(CHECK_INTERVAL).await;
+                self.end_abandoned_transfers().await;
+            }
+        };
+        let work = async {
             let cluster_store = &self.config.cluster_store;
             let mut swept_ms = clock::monotonic_ms();
             // The plan of the last attempt. It stays the same if the result could not be recorded.
@@ -65,6 +71,12 @@ impl Backups {
                 }
             }
         };
-        cancel.run_until_cancelled(work).await.unwrap_or_default()
+        tokio::select! {
+            () = cancel.cancelled() => {}
+            never = work => never,
+            never = tidying => never,
+        }
+        // The end of the process would wait for the threads that write to them.
+        self.streams.close_all();
     }
 }

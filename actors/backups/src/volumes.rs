@@ -197,9 +197,10 @@ impl Backups {
         to: &Volume,
     ) -> Result<VolumeCopy, BackupError> {
         let (access, _cancel) = self.access(repositories, &copy.volume)?;
+        let meter = self.meters.begin(to.app, &to.id, 1);
         let fill = |directory: PathBuf, shift| async move {
             let restore = move || {
-                access.open(&copy, password)?.restore(copy.snapshot, &copy.volume, &directory, &shift)
+                access.open(&copy, password)?.restore(copy.snapshot, &copy.volume, &directory, &shift, &meter)
             };
             spawn_blocking(restore).await?
         };

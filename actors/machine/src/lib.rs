@@ -53,7 +53,7 @@ pub use life::signal_number;
 pub use log::{KEPT_BYTES, KEPT_LINES, LogLine};
 pub use machines::{
     ExportedMachine, HeldVolume, LayerWatch, MAX_SNAPSHOTS, Machines, UnusedVolume, VolumeCopy,
-    VolumeSnapshot, WaitFor,
+    VolumeScratch, VolumeSnapshot, WaitFor,
 };
 pub use processes::commands::{
     CommandInput, CommandSession, Exec, Executed, MAX_OUTPUT as MAX_EXEC_OUTPUT,

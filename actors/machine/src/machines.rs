@@ -16,7 +16,7 @@ mod startup;
 mod volumes;
 mod wait;
 
-pub use self::copies::{HeldVolume, VolumeCopy};
+pub use self::copies::{HeldVolume, VolumeCopy, VolumeScratch};
 pub use self::disk::LayerWatch;
 pub use self::export::ExportedMachine;
 pub use self::handle::Machines;

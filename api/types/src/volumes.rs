@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use skein_model::{MachineId, NodeName, RegionCode, SnapshotId, VolumeId, VolumeName};
+use skein_model::{AppName, MachineId, NodeName, RegionCode, SnapshotId, VolumeId, VolumeName};
 
 pub const VOLUME_COPY_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
 
@@ -63,4 +63,16 @@ pub struct VolumeSnapshotJson {
     pub retention_days: u32,
     /// Clients expect this field. There are no digests.
     pub digest: String,
+}
+
+/// A volume that is being filled by a move, a fork or a restore.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VolumeCopyJson {
+    pub app: AppName,
+    pub volume: VolumeId,
+    pub node: NodeName,
+    /// From 1. A later round compares all bytes, and sends those that have changed.
+    pub round: u32,
+    pub done_bytes: u64,
+    pub total_bytes: u64,
 }

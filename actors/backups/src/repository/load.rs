@@ -14,6 +14,7 @@ use skein_model::VolumeId;
 
 use super::open::Repository;
 use crate::error::BackupError;
+use crate::meters::{Meter, Reading};
 
 /// A block of zeros becomes a hole.
 const BLOCK_BYTES: usize = 64 << 10;
@@ -23,6 +24,7 @@ const BLOCK_BYTES: usize = 64 << 10;
 struct Layout {
     items: Vec<Item>,
     uses: Vec<BlobUse>,
+    bytes: u64,
 }
 
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
@@ -45,14 +47,19 @@ impl Repository {
         volume: &VolumeId,
         to: &Path,
         shift: &IdShift,
+        meter: &Meter,
     ) -> Result<(), BackupError> {
-        let Layout { items, uses } = self.layout(snapshot, volume)?;
+        let Layout { items, uses, bytes: total } = self.layout(snapshot, volume)?;
+        meter.set(Reading { done: 0, total });
         let staging = Staging::create(to)?;
         for item in items.iter().filter(|item| item.kind().is_file()) {
             self.backend.check()?;
             staging.create_content(item.id)?.set_len(item.stamp.size)?;
         }
-        self.read(&uses, |place, bytes| write_sparse(&staging.content(place.file)?, place.offset, bytes))?;
+        self.read(&uses, |place, bytes| {
+            meter.add(bytes.len() as u64);
+            write_sparse(&staging.content(place.file)?, place.offset, bytes)
+        })?;
         Ok(CapturedTree { items, staging }.build(shift)?.finish()?)
     }
 
@@ -66,6 +73,7 @@ impl Repository {
             for blob in blobs {
                 let located = self.locate(**blob)?;
                 if item.id == fresh {
+                    layout.bytes += u64::from(located.length);
                     layout.uses.push(BlobUse { pack: located.pack, blob: **blob, file: fresh, offset });
                 }
                 offset += u64::from(located.length);

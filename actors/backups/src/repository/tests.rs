@@ -77,7 +77,9 @@ impl Fixture {
 
     fn restore(&self, snapshot: Id) -> Result<PathBuf, BackupError> {
         let to = tempfile::tempdir_in(&self.dir).unwrap().keep().join("restored");
-        self.open().restore(snapshot, &VOLUME.parse().unwrap(), &to, &IdShift::default()).map(|()| to)
+        self.open()
+            .restore(snapshot, &VOLUME.parse().unwrap(), &to, &IdShift::default(), &Default::default())
+            .map(|()| to)
     }
 
     /// With their sizes, the largest last.

@@ -1,6 +1,6 @@
-//! The files of a new volume: those of a snapshot or of another volume. From another node they come as an archive.
+//! The files of a new volume: those of a snapshot or of another volume.
 
-use skein_backups::Original;
+use skein_backups::{BackupError, Original};
 use skein_machine::VolumeCopy;
 use skein_model::facts::{Facts, OPERATIONS_LEVEL, Volume};
 use skein_model::{NodeNumber, SnapshotId, VolumeId};
@@ -74,16 +74,17 @@ impl Source {
             }
             Self::Snapshot(id) => {
                 let found = machines.snapshot(&id).await?.filter(|snapshot| can_access(snapshot.app));
-                found.ok_or(ControlError::NotFound("snapshot"))?;
-                Ok(machines.restore_snapshot(&id, &to.id, to.app).await?)
+                let size = found.ok_or(ControlError::NotFound("snapshot"))?.size.unwrap_or_default();
+                Ok(backups.list_during(to, size, machines.restore_snapshot(&id, &to.id, to.app)).await?)
             }
             Self::Volume(id) => {
                 let found = facts.volume(&id).filter(|volume| can_access(volume.app));
                 found.ok_or(ControlError::NotFound("source volume"))?;
-                match is_remote {
-                    true => Ok(backups.copy_from(node, Original::Volume(id), to).await?),
-                    false => Ok(machines.fork_volume(&id, &to.id, to.app).await?),
+                if is_remote {
+                    return Ok(backups.copy_from(node, Original::Volume(id), to).await?);
                 }
+                let size = machines.volume_size(&id).await.map_err(BackupError::from)?;
+                Ok(backups.list_during(to, size, machines.fork_volume(&id, &to.id, to.app)).await?)
             }
         }
     }

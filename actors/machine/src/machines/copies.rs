@@ -4,6 +4,7 @@
 //! meanwhile, so that a copy shows one point in time.
 
 use std::io;
+use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -62,6 +63,23 @@ impl VolumeCopy {
     }
 }
 
+/// A directory on the disk of the volumes, which only the node can enter. If this is dropped, or the node ends,
+/// [`Machines::remove_unfinished_copies`] removes it.
+#[derive(Debug)]
+pub struct VolumeScratch {
+    pub directory: PathBuf,
+    _lock: OwnedMutexGuard<()>,
+}
+
+impl VolumeScratch {
+    pub async fn remove(self) {
+        let directory = self.directory.clone();
+        if let Err(error) = files::blocking(move || folder_tree::remove(&directory)).await {
+            tracing::warn!(%error, "the remains of a copy could not be removed; the removal is retried");
+        }
+    }
+}
+
 /// Until this is dropped, no other Machine gets the volume, and it is neither destroyed nor copied by anyone else.
 #[derive(Debug)]
 pub struct HeldVolume {
@@ -72,6 +90,15 @@ pub struct HeldVolume {
 }
 
 impl HeldVolume {
+    /// Swaps the volume's directory with another one, unless a process has the volume.
+    pub async fn exchange(self, other: PathBuf) -> Result<(), MachineError> {
+        if let Some(machine) = self.machines.shared.mounted.machine(self.id.as_str()) {
+            return Err(MachineError::VolumeInUse(format!("machine {machine} runs with volume {}", self.id)));
+        }
+        let directory = self.directory.clone();
+        files::blocking(move || folder_tree::exchange(&directory, &other)).await.map_err(copy_error)
+    }
+
     pub async fn complete(self, capture: Capture) -> Result<CapturedTree, MachineError> {
         self.while_paused(|is_cancelled| capture.complete(is_cancelled)).await
     }
@@ -174,10 +201,7 @@ impl Machines {
         app: AppId,
         fill: impl FnOnce(PathBuf, IdShift) -> F,
     ) -> Result<VolumeCopy, E> {
-        let shift = match &self.shared.config.images {
-            Some(images) => images.id_shift(app).await.map_err(MachineError::from)?,
-            None => IdShift::default(),
-        };
+        let shift = self.id_shift(app).await?;
         let lock = self.shared.volume_locks.lock(id.to_string()).await;
         if self.is_registered(id) == Some(true) {
             return Err(MachineError::Precondition(format!("volume {id} exists already")).into());
@@ -191,6 +215,28 @@ impl Machines {
             tracing::warn!(volume = %id, %error, "a failed copy could not be removed; the removal is retried");
         }
         Err(error)
+    }
+
+    /// Gives files of another node the ids that the users of `app` have on this one.
+    pub async fn id_shift(&self, app: AppId) -> Result<IdShift, MachineError> {
+        let Some(images) = &self.shared.config.images else { return Ok(IdShift::default()) };
+        Ok(images.id_shift(app).await?)
+    }
+
+    pub async fn volume_scratch(&self, number: u64) -> Result<VolumeScratch, MachineError> {
+        let name = format!("incoming-{number:016x}");
+        let directory = folder_tree::unfinished_name(&self.shared.volumes.join(&name));
+        let scratch =
+            VolumeScratch { directory: directory.clone(), _lock: self.shared.volume_locks.lock(name).await };
+        let create = move || std::fs::DirBuilder::new().recursive(true).mode(0o700).create(directory);
+        files::blocking(create).await.map_err(copy_error)?;
+        Ok(scratch)
+    }
+
+    /// The disk space that the unfinished copy for a new volume takes by now.
+    pub async fn copied_bytes(&self, id: &VolumeId) -> io::Result<u64> {
+        let directory = folder_tree::unfinished_name(&self.shared.volumes.join(id.as_str()));
+        files::blocking(move || Ok(files::measure(&directory).bytes)).await
     }
 
     fn is_registered(&self, volume: &VolumeId) -> Option<bool> {

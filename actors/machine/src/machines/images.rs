@@ -3,13 +3,14 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use skein_cluster::BoxFuture;
 use skein_events::{Event, EventKind};
 use skein_model::image::Digest;
 use skein_model::machine::MachineConfig;
 use skein_model::{AppId, MachineId};
 
 use super::handle::Machines;
-use crate::config::privileged::Author;
+use crate::config::privileged::{Author, Privileged};
 use crate::config::{AppSecrets, Update, files};
 use crate::error::MachineError;
 use crate::run::ImageSource;
@@ -46,6 +47,21 @@ impl Machines {
             ));
         }
         self.shared.config.sizes.check(config)
+    }
+
+    /// Makes the image ready for a Machine that is about to move here.
+    pub fn prepare_image(
+        &self,
+        app: AppId,
+        config: Arc<MachineConfig>,
+    ) -> BoxFuture<'_, Result<(), MachineError>> {
+        Box::pin(async move {
+            let Some(pinned) = config.pinned_image() else { return Ok(()) };
+            ImageSource::new(&self.shared, (app, pinned), config, Privileged::default())?
+                .prepare()
+                .await
+                .map(drop)
+        })
     }
 
     /// Makes the image of an update ready while the old process still runs, so that a bad image does not end it.

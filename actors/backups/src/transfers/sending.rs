@@ -1,0 +1,89 @@
+//! The part of a transfer on the node that has the files.
+
+use std::time::Duration;
+
+use folder_tree::Mirror;
+use skein_model::VolumeId;
+use tokio::task::spawn_blocking;
+use tokio::time::Instant;
+
+use crate::error::BackupError;
+use crate::handle::Backups;
+use crate::meters::Reading;
+use crate::requests::{Original, Round};
+use crate::sessions::Sending;
+use crate::streams::{Producer, QUEUED_PARTS};
+
+/// Up to 32 MiB of the last changes wait in memory, so that a slow link does not prolong the Machine's pause.
+const QUEUED_LAST_PARTS: usize = 512;
+/// How long the next round is awaited, unless a release of the app is under way. A later one has all files again.
+const IDLE_TIME: Duration = Duration::from_secs(600);
+
+impl Backups {
+    /// Returns the name of the round's stream.
+    pub(crate) fn begin_round(&self, round: Round) -> u64 {
+        let pauses = round.is_last && matches!(round.original, Original::Volume(_));
+        let producer = self.streams.open(if pauses { QUEUED_LAST_PARTS } else { QUEUED_PARTS });
+        let name = producer.name;
+        let this = self.clone();
+        self.tasks.spawn(async move {
+            let result = this.send_round(&round, producer.clone()).await;
+            producer.end(result).await;
+        });
+        name
+    }
+
+    async fn send_round(&self, round: &Round, producer: Producer) -> Result<(), BackupError> {
+        let (id, apps) = match &round.original {
+            Original::Volume(id) => return self.send_volume(id, round, producer).await,
+            Original::Snapshot(id, apps) => (id, apps),
+        };
+        let total = self.accessible_snapshot(id, apps).await?.size.unwrap_or_default();
+        producer.meter.set(Reading { done: 0, total });
+        let (directory, _lock) = self.config.machines.lock_snapshot(id).await?;
+        let send =
+            move || producer.compress(|to| Mirror::new(&directory, total)?.finish(to, &producer.meter.done));
+        Ok(spawn_blocking(send).await??)
+    }
+
+    async fn send_volume(&self, id: &VolumeId, round: &Round, producer: Producer) -> Result<(), BackupError> {
+        let held = self.config.machines.hold_volume(id).await?;
+        let known = self.sessions.sending.lock().await.remove(&round.session);
+        let mut session = match known {
+            Some(session) => session,
+            None => {
+                let size = self.config.machines.volume_size(id).await?;
+                let directory = held.directory.clone();
+                let mirror = spawn_blocking(move || Mirror::new(&directory, size)).await??;
+                Sending { mirror, app: self.volume(id)?.app, size, idle_since: Instant::now() }
+            }
+        };
+        producer.meter.set(Reading { done: 0, total: session.size });
+        if round.is_last {
+            let sending = held.while_paused(move |_| {
+                producer.compress(|to| session.mirror.finish(to, &producer.meter.done))
+            });
+            return Ok(sending.await?);
+        }
+        // Backups and snapshots would wait for the link.
+        drop(held);
+        let send = move || {
+            producer.compress(|to| session.mirror.send_changes(to, &producer.meter.done)).map(|()| session)
+        };
+        let session = spawn_blocking(send).await??;
+        self.sessions
+            .sending
+            .lock()
+            .await
+            .insert(round.session, Sending { idle_since: Instant::now(), ..session });
+        Ok(())
+    }
+
+    pub(super) async fn forget_idle_mirrors(&self) {
+        let facts = self.facts();
+        let mut sessions = self.sessions.sending.lock().await;
+        sessions.retain(|_, session| {
+            session.idle_since.elapsed() < IDLE_TIME || facts.rollout(session.app).is_some()
+        });
+    }
+}
