@@ -1,17 +1,22 @@
 //! Shows how far a transfer is: as a bar at a terminal, and as plain lines elsewhere.
 
+use std::collections::BTreeMap;
 use std::sync::LazyLock;
 use std::time::Duration;
 
 use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
-use skein_api_client::CallError;
+use skein_api_client::{CallError, Client};
+use skein_api_types::volumes::VolumeCopyJson;
 use skein_model::image::PullProgress;
+use skein_model::{AppName, VolumeId};
 use tokio::time::Instant;
 
 use crate::out;
 use crate::printable::single_line;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Each such call asks all nodes.
+const COPY_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The time between two plain lines about the same step.
 const LINE_INTERVAL: Duration = Duration::from_secs(5);
 const TEMPLATE: &str = "{wide_msg} [{bar:24}] {decimal_bytes} of {decimal_total_bytes}";
@@ -87,6 +92,35 @@ where
                 );
             } else {
                 progress = Progress::default();
+            }
+        }
+    };
+    tokio::select! {
+        result = work => result,
+        never = watch => never,
+    }
+}
+
+/// Awaits `work`, and meanwhile shows the copies of volumes that are under way for `app`, or for any app.
+pub(crate) async fn while_copying<T>(
+    client: &Client,
+    app: Option<&AppName>,
+    work: impl Future<Output = T>,
+) -> T {
+    let watch = async {
+        let mut shown: BTreeMap<VolumeId, Progress> = BTreeMap::new();
+        loop {
+            tokio::time::sleep(COPY_POLL_INTERVAL).await;
+            // If the API fails, `work` reports it.
+            let Ok(mut copies) = client.volume_copies().await else { continue };
+            copies.retain(|copy| copy.total_bytes > 0 && app.is_none_or(|app| *app == copy.app));
+            shown.retain(|volume, _| copies.iter().any(|copy| copy.volume == *volume));
+            for VolumeCopyJson { volume, node, round, done_bytes, total_bytes, .. } in copies {
+                let step = match round {
+                    1 => format!("copying to {volume} on {node}"),
+                    _ => format!("looking for changes for {volume}, round {round}"),
+                };
+                shown.entry(volume).or_default().show(&step, done_bytes, total_bytes);
             }
         }
     };

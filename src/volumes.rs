@@ -14,6 +14,7 @@ use super::app_arg::AppArg;
 use super::ctx::Ctx;
 use super::out::{self, Confirmed, Table};
 use super::progress::megabytes;
+use super::progress::while_copying;
 
 /// The subcommands of `skein volumes`.
 #[derive(Debug, Subcommand)]
@@ -179,7 +180,10 @@ pub(crate) async fn run(command: VolumesCommand, ctx: &Ctx) -> anyhow::Result<()
                 snapshot_id,
                 ..CreateVolume::default()
             };
-            let volume = VolumeRow::from(client.create_volume(&app.name()?, &request).await?);
+            let app = app.name()?;
+            let volume = VolumeRow::from(
+                while_copying(&client, Some(&app), client.create_volume(&app, &request)).await?,
+            );
             client.barrier().await?;
             if ctx.json { out::json(&volume) } else { table(&[volume]).print() }
         }
@@ -194,7 +198,9 @@ pub(crate) async fn run(command: VolumesCommand, ctx: &Ctx) -> anyhow::Result<()
                 node,
                 ..CreateVolume::default()
             };
-            let fork = VolumeRow::from(client.create_volume(&app, &request).await?);
+            let fork = VolumeRow::from(
+                while_copying(&client, Some(&app), client.create_volume(&app, &request)).await?,
+            );
             client.barrier().await?;
             if ctx.json { out::json(&fork) } else { table(&[fork]).print() }
         }

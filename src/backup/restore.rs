@@ -13,6 +13,7 @@ use super::key_file;
 use super::stores::{Source, describe};
 use crate::ctx::Ctx;
 use crate::out::{self, Confirmed};
+use crate::progress::while_copying;
 use crate::releases;
 use crate::start::wait_until_started;
 
@@ -59,7 +60,7 @@ pub(super) async fn run(args: RestoreArgs, client: &Client, ctx: &Ctx) -> anyhow
     {
         return Ok(());
     }
-    let restored = client.restore_backup(&request).await?;
+    let restored = while_copying(client, request.app.as_ref(), client.restore_backup(&request)).await?;
     client.barrier().await?;
     if ctx.json {
         out::json(&restored)?;

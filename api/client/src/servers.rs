@@ -11,6 +11,7 @@ use skein_api_types::backups::{
 use skein_api_types::certificates::{CertificateDetail, CustomCertificate};
 use skein_api_types::ips::{AddedPool, ChangePool, PoolList, ReachJson};
 use skein_api_types::servers::{LinkCheckJson, ProbeJson, ProbePort, RotatedJson, ServerSettingsJson};
+use skein_api_types::volumes::VolumeCopyJson;
 use skein_model::{AppName, NodeName, VolumeId};
 
 use crate::call::Call;
@@ -21,6 +22,10 @@ impl Client {
     /// Returns once the node has made a change of the cluster store, and applied it.
     pub fn catch_up(&self, node: &NodeName) -> Call<()> {
         self.send(Method::POST, &path!("/skein/v1/nodes/{}/catch_up", node), EMPTY).done()
+    }
+
+    pub fn volume_copies(&self) -> Call<Vec<VolumeCopyJson>> {
+        self.get("/skein/v1/volume_copies")
     }
 
     /// Has a node test its ways to all others.

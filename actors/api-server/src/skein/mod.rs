@@ -3,6 +3,7 @@
 mod accounts;
 mod backups;
 mod collector;
+mod copies;
 mod dig;
 mod egress;
 mod endpoints;
@@ -43,6 +44,7 @@ pub(super) fn routes() -> Vec<Route> {
         post("/skein/v1/connect", Token, streams::connect),
         post("/skein/v1/machines/{machine}/terminal", Token, streams::terminal).serves_one_app(),
         post("/skein/v1/barrier", Token, view::barrier).reads().repairs().serves_one_app(),
+        get("/skein/v1/volume_copies", Token, copies::list).serves_one_app(),
         get("/skein/v1/urls", Token, urls::urls).serves_one_app(),
         get("/skein/v1/dig", Token, dig::dig),
         post("/skein/v1/endpoints", Token, endpoints::endpoints).reads().serves_one_app(),
