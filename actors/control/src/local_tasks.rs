@@ -36,6 +36,7 @@ impl LocalTasks {
                 LocalTask::Start(id) => self.machines.start_machine(id).await.map(drop),
                 LocalTask::Restart(id) => self.machines.drain_and_restart(id, None).await,
                 LocalTask::Stop(id) => self.machines.drain_and_stop(id, None).await,
+                LocalTask::Uncordon(id) => self.machines.cordon(id, false).await,
                 // The files are kept while a Machine has them. The Machines of a destroyed app end a moment after its
                 // volumes, and a node of an older version destroys a volume without asking this node.
                 LocalTask::RemoveFiles(id) => {

@@ -69,7 +69,9 @@ pub enum TargetError {
     RollbackLoses { to: u32, loss: RollbackLoss, harmless: Option<u32> },
     #[error("{0} has no volume of this app")]
     NothingToMove(NodeName),
-    #[error("{0} has to be alive and drained; see `skein node drain {0}`")]
+    #[error("{0} does not answer, so its volumes can't be read")]
+    SourceAway(NodeName),
+    #[error("until every node is upgraded, {0} has to be drained for a move; see `skein node drain {0}`")]
     NotDrained(NodeName),
     #[error("{0} accepts no Machines; see `skein status`")]
     NotAccepting(NodeName),
@@ -122,6 +124,12 @@ pub enum RolloutError {
     Immovable(MachineId),
     #[error("Machine {0} was started during the move, so the copy may lack data")]
     StartedDuringMove(MachineId),
+    #[error(
+        "of {0}, the copy has left the cluster; if it has taken writes, only the disk of its server has them"
+    )]
+    CopyLost(String),
+    #[error("the move can be neither finished nor undone, so both volumes stay: {0}. The app has the copy")]
+    BothVolumesStay(String),
     #[error("no release that is kept has the configuration of Machine {0}")]
     NoConfig(MachineId),
     #[error("it was cancelled")]

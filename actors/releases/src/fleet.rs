@@ -118,6 +118,7 @@ pub enum LocalTask {
     Start(MachineId),
     Restart(MachineId),
     Stop(MachineId),
+    Uncordon(MachineId),
     RemoveFiles(VolumeId),
     /// Removes old snapshots, and what interrupted copies have left.
     Sweep,
@@ -151,6 +152,8 @@ pub trait Host: Clone + Send + Sync + 'static {
     ) -> impl Reply<()>;
     /// Sends most of the files for [`Self::copy_volume`] while they are still in use.
     fn send_ahead(&self, from: &VolumeId, to: &VolumeId, node: &NodeName) -> impl Reply<()>;
+    /// Gives the original of a move the files that its copy has now.
+    fn copy_back(&self, original: &VolumeId, copy: &VolumeId) -> impl Reply<()>;
     fn lift_hold(&self, machine: MachineId);
     fn perform(&self, local_task: LocalTask) -> impl Reply<()>;
 

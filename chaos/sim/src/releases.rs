@@ -77,7 +77,6 @@ impl Commands {
         let facts = host.current_facts();
         let number = next_number(&facts, APP);
         let begun = AppReport::of(&host).await?.begin(&facts, APP, host.number(), request);
-        self.cluster.world.get().nodes.iter_mut().for_each(|node| node.is_draining = false);
         // This user does not accept a rollback that leaves Machines out.
         let Some((command, target)) = begun
             .ok()

@@ -105,6 +105,10 @@ impl Host for NodeHost {
         Ok(self.control.node().backups.send_ahead(from, to, node).await.map_err(ControlError::from)?)
     }
 
+    async fn copy_back(&self, original: &VolumeId, copy: &VolumeId) -> Result<(), FleetError> {
+        Ok(self.control.node().backups.copy_back(original, copy).await.map_err(ControlError::from)?)
+    }
+
     fn lift_hold(&self, machine: MachineId) {
         self.control.node().machines.lift_hold(machine);
     }

@@ -27,6 +27,7 @@ pub(super) async fn act(host: impl Host, action: Action) -> Result<(), RolloutEr
                 | LocalTask::Start(_)
                 | LocalTask::Restart(_)
                 | LocalTask::Stop(_)
+                | LocalTask::Uncordon(_)
                 | LocalTask::Sweep => None,
             }
         }

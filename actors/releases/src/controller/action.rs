@@ -67,6 +67,7 @@ impl fmt::Display for Action {
             Self::LocalTask(LocalTask::Start(id)) => write!(f, "start Machine {id}"),
             Self::LocalTask(LocalTask::Restart(id)) => write!(f, "restart Machine {id}"),
             Self::LocalTask(LocalTask::Stop(id)) => write!(f, "stop Machine {id}"),
+            Self::LocalTask(LocalTask::Uncordon(id)) => write!(f, "uncordon Machine {id}"),
             Self::LocalTask(LocalTask::RemoveFiles(id)) => write!(f, "remove the files of volume {id}"),
             Self::LocalTask(LocalTask::Sweep) => write!(f, "remove old snapshots and copies"),
             Self::Restart(..) => write!(f, "give Machines their secrets"),

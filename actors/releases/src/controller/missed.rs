@@ -31,13 +31,18 @@ impl OwnMachines<'_> {
 
     pub(super) fn restart(&self, due: DueRestart) -> Result<Action, UnreadableRelease> {
         let history = History::of(self.facts, self.app)?;
+        // A move that was undone without this node has left its Machine stopped and cordoned. A Machine can restart during
+        // a long copy, so only older moves are told apart by the run.
+        let move_of = |seen: &ObservedMachine| {
+            history.0.iter().rev().enumerate().find_map(|(age, entry)| {
+                let moved = entry.target.moved.as_ref()?.machine?;
+                (moved.id == seen.actual.id && (age == 0 || moved.process.run == seen.process.run))
+                    .then_some(moved)
+            })
+        };
         let local_task = |seen: ObservedMachine| {
-            let mut moves = history.0.iter().filter_map(|entry| entry.target.moved.as_ref()?.machine);
-            let is_stopped_for_move = moves.any(|moved| {
-                moved.id == seen.actual.id
-                    && moved.process.run == seen.process.run
-                    && !moved.process.condition.is_asleep()
-            });
+            let is_stopped_for_move =
+                move_of(&seen).is_some_and(|moved| !moved.process.condition.is_asleep());
             match seen.process.condition {
                 _ if seen.role.is_temporary() => None,
                 Condition::Running | Condition::Failing => Some(LocalTask::Restart(seen.actual.id)),
@@ -46,7 +51,13 @@ impl OwnMachines<'_> {
                 Condition::Resting => is_stopped_for_move.then_some(LocalTask::Start(seen.actual.id)),
             }
         };
-        Ok(Action::Restart(due, self.seen().into_iter().filter_map(local_task).collect()))
+        let uncordon = |seen: ObservedMachine| {
+            let is_cordoned_for_move =
+                !seen.actual.takes_requests && move_of(&seen).is_some_and(|moved| moved.takes_requests);
+            is_cordoned_for_move.then_some(LocalTask::Uncordon(seen.actual.id))
+        };
+        let uncordons = self.seen().into_iter().filter_map(uncordon);
+        Ok(Action::Restart(due, uncordons.chain(self.seen().into_iter().filter_map(local_task)).collect()))
     }
 
     /// The Machines that are about to be updated or destroyed for good.

@@ -1,20 +1,47 @@
-//! Moves volumes to another node. They and their Machine get successors with new ids, and the originals are destroyed
-//! once the release can't be undone any more.
+//! Moves volumes to another node. They and their Machine get successors with new ids.
+//!
+//! The Machine serves until its volumes are nearly copied. The successor starts only after the release is committed,
+//! because its volumes may take writes from then on. The move is then undone only with these writes copied back.
+
+use std::time::Duration;
 
 use skein_api_types::releases::{Move, MovedMachine};
-use skein_model::VolumeId;
-use skein_model::facts::{Command, PLACEMENT_LEVEL, Volume};
+use skein_model::facts::{Command, PLACEMENT_LEVEL, ReleaseProgress, ReleaseStatus, Volume};
 use skein_model::machine::{DIRECTORY_KEY, MachineJson, MachineState};
+use skein_model::{AppId, MachineId, NodeName, VolumeId};
+use tokio::time::sleep;
 
-use crate::error::RolloutError;
+use super::journal::Journal;
+use crate::error::{RolloutError, TargetError};
 use crate::fleet::{Fleet as _, FleetError, Host, Launch, Order};
 use crate::health::run_of;
 use crate::run::Run;
 
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+/// These lines of the log tell a node that continues the release what is decided.
+const SUCCESSOR_STAYS: &str = "the successor takes over";
+const ORIGINALS_STAY: &str = "the original volumes are kept";
+
 pub(super) struct VolumeMover<'a, H: Host> {
     pub(super) host: &'a H,
+    pub(super) app: AppId,
     pub(super) run: &'a Run<H::Fleet>,
+    pub(super) journal: &'a Journal,
     pub(super) moved: &'a Move,
+}
+
+/// How a committed move ends.
+pub(super) enum MoveEnd {
+    Moved,
+    /// The app has the copies, and the originals stay beside them.
+    BothStay(RolloutError),
+    /// The originals have all writes that still exist, so the move can be undone.
+    Returned(RolloutError),
+}
+
+/// The line that names the last process whose writes the copies have.
+fn stop_line(original: &MachineJson) -> String {
+    format!("Machine {} is stopped for the last changes, after its run {}", original.id, run_of(original))
 }
 
 impl<H: Host> VolumeMover<'_, H> {
@@ -23,21 +50,45 @@ impl<H: Host> VolumeMover<'_, H> {
         let copying = async {
             let Some(machine) = machine else { return self.copy_volumes().await };
             check_movable(&run.machine(machine.id, from).await?)?;
-            for (original, copy) in &self.moved.copies {
+            self.send_ahead().await?;
+            self.prevent_autostart(machine.id).await?;
+            run.stop(machine.id, from, None).await?;
+            let stopped = run.machine(machine.id, from).await?;
+            let line = stop_line(&stopped);
+            let ((), copied) = tokio::join!(biased; self.record(&line), self.copy_volumes());
+            copied?;
+            self.create_successor(&stopped, machine).await?;
+            self.check_still_stopped(machine.id).await
+        };
+        run.unless_away(from, run.unless_away(to, copying)).await
+    }
+
+    fn is_upgraded(&self) -> bool {
+        self.host.current_facts().level() >= PLACEMENT_LEVEL
+    }
+
+    async fn send_ahead(&self) -> Result<(), RolloutError> {
+        let Move { copies, to, .. } = self.moved;
+        // The first volumes change while the others are copied.
+        let passes = if copies.len() > 1 && self.is_upgraded() { 2 } else { 1 };
+        for _ in 0..passes {
+            for (original, copy) in copies {
                 let sent = self.host.send_ahead(original, copy, to).await;
                 sent.map_err(RolloutError::of_step(format!("copy volume {original}")))?;
             }
-            run.stop(machine.id, from, None).await?;
-            let stopped = run.machine(machine.id, from).await?;
-            self.copy_volumes().await?;
-            self.succeed(&stopped, machine).await?;
-            let original = run.machine(machine.id, from).await?;
-            if run_of(&original) != run_of(&stopped) || original.state == MachineState::Started {
-                return Err(RolloutError::StartedDuringMove(machine.id));
-            }
-            Ok(())
-        };
-        run.unless_away(from, run.unless_away(to, copying)).await
+        }
+        Ok(())
+    }
+
+    /// A node of an earlier version that undoes the move would not lift a cordon, so beside such nodes a drain is needed.
+    async fn prevent_autostart(&self, original: MachineId) -> Result<(), RolloutError> {
+        let from = &self.moved.from;
+        if self.is_upgraded() {
+            return Ok(self.run.order(original, from, Order::Cordon).await?);
+        }
+        let is_drained =
+            self.run.fleet.nodes().await?.iter().any(|node| node.name == *from && node.is_draining);
+        if is_drained { Ok(()) } else { Err(TargetError::NotDrained(from.clone()).into()) }
     }
 
     async fn copy_volumes(&self) -> Result<(), RolloutError> {
@@ -48,8 +99,11 @@ impl<H: Host> VolumeMover<'_, H> {
         Ok(())
     }
 
-    /// The successor gets no requests yet, since what they write would be lost if the move were undone.
-    async fn succeed(&self, original: &MachineJson, machine: &MovedMachine) -> Result<(), RolloutError> {
+    async fn create_successor(
+        &self,
+        original: &MachineJson,
+        machine: &MovedMachine,
+    ) -> Result<(), RolloutError> {
         check_movable(original)?;
         let mut config = original.config.clone();
         for mount in &mut config.mounts {
@@ -57,40 +111,162 @@ impl<H: Host> VolumeMover<'_, H> {
                 mount.volume = copy.to_string();
             }
         }
-        let starts = !machine.process.condition.is_asleep();
-        let launch = Launch { config, by_operator: true, starts, is_cordoned: true, drain: None };
+        let launch = Launch { config, by_operator: true, starts: false, is_cordoned: true, drain: None };
         let created = self.run.fleet.create(machine.successor, &self.moved.to, launch).await;
-        created.map_err(RolloutError::of_step(format!("make the successor of Machine {}", machine.id)))?;
-        if starts {
-            self.run.verify(machine.successor, &self.moved.to).await?;
+        created
+            .map(drop)
+            .map_err(RolloutError::of_step(format!("make the successor of Machine {}", machine.id)))
+    }
+
+    async fn check_still_stopped(&self, id: MachineId) -> Result<(), RolloutError> {
+        let original = self.run.machine(id, &self.moved.from).await?;
+        if original.state == MachineState::Started || !self.has_recorded(&stop_line(&original)) {
+            return Err(RolloutError::StartedDuringMove(id));
         }
         Ok(())
     }
 
-    /// False if the new node was removed before the originals were destroyed.
-    pub(super) fn has_copies(&self) -> bool {
+    fn has_recorded(&self, line: &str) -> bool {
         let facts = self.host.current_facts();
-        self.moved.copies.values().all(|copy| facts.volume(copy).is_some())
+        facts.latest_release(self.app).is_some_and(|release| release.log.iter().any(|known| known == line))
     }
 
-    pub(super) async fn finish(&self) -> Result<(), RolloutError> {
+    async fn record(&self, line: &str) {
+        if !self.has_recorded(line) {
+            self.run.note(line.to_owned());
+            // With a status, the line is kept also in a log that is full.
+            self.journal
+                .record(ReleaseProgress {
+                    status: Some(ReleaseStatus::Running),
+                    ..ReleaseProgress::default()
+                })
+                .await;
+            // This node's own copy of the log is read later, and may lag behind the acknowledgement.
+            let mut states = self.host.facts();
+            while !self.has_recorded(line) && states.changed().await.is_ok() {}
+        }
+    }
+
+    /// Names each original and its copy, with their nodes.
+    fn pairs(&self) -> String {
+        let Move { from, to, copies, .. } = self.moved;
+        let pairs =
+            copies.iter().map(|(original, copy)| format!("{original} on {from} and its copy {copy} on {to}"));
+        Vec::from_iter(pairs).join("; ")
+    }
+
+    /// Ends a committed move. After an error, this is called again.
+    pub(super) async fn finish(&self) -> Result<MoveEnd, RolloutError> {
+        let Self { run, moved: Move { to, machine, copies, .. }, .. } = self;
+        loop {
+            if copies.values().any(|copy| self.host.current_facts().volume(copy).is_none()) {
+                return Ok(MoveEnd::Returned(RolloutError::CopyLost(self.pairs())));
+            }
+            let Some(machine) = machine else { break };
+            if self.has_recorded(SUCCESSOR_STAYS) {
+                break;
+            }
+            match run.unless_away(to, self.try_successor(machine)).await {
+                Ok(None) => self.record(SUCCESSOR_STAYS).await,
+                Ok(Some(failure)) => return Ok(MoveEnd::Returned(failure)),
+                Err(RolloutError::NodeAway(_)) => {
+                    self.record(&format!("waiting for {to}, which may have newer writes")).await;
+                    sleep(RETRY_PAUSE).await;
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        self.retire_originals().await
+    }
+
+    /// Returns the successor's failure if its writes are copied back, and `None` if it stays.
+    async fn try_successor(&self, machine: &MovedMachine) -> Result<Option<RolloutError>, RolloutError> {
+        let Self { run, moved: Move { from, to, .. }, .. } = self;
+        let trying = async {
+            self.put_in_service(machine.successor, to, machine).await?;
+            if machine.process.condition.is_asleep() {
+                Ok(())
+            } else {
+                run.verify(machine.successor, to).await
+            }
+        };
+        let failure = match trying.await {
+            Ok(()) => return Ok(None),
+            Err(error @ (RolloutError::NodeAway(_) | RolloutError::Fleet(FleetError::Unavailable(_)))) => {
+                return Err(error);
+            }
+            Err(failure) => failure,
+        };
+        match run.order(machine.successor, to, Order::Cordon).await {
+            Ok(()) => run.stop(machine.successor, to, None).await?,
+            Err(FleetError::NotFound(_)) => {}
+            Err(error) => return Err(error.into()),
+        }
+        run.note(format!("{failure}; its writes are copied back"));
+        let Err(error) = run.unless_away(from, self.copy_back(machine.id)).await else {
+            return Ok(Some(failure));
+        };
+        run.note(format!("the writes can't be copied back: {error}"));
+        self.record(ORIGINALS_STAY).await;
+        if let Err(error) = self.put_in_service(machine.successor, to, machine).await {
+            run.note(format!("Machine {} does not start: {error}", machine.successor));
+        }
+        Ok(None)
+    }
+
+    async fn copy_back(&self, original: MachineId) -> Result<(), RolloutError> {
+        self.check_still_stopped(original).await?;
+        for (original, copy) in &self.moved.copies {
+            self.host.copy_back(original, copy).await?;
+        }
+        Ok(())
+    }
+
+    /// Gives a Machine the state that the original had before the move.
+    async fn put_in_service(
+        &self,
+        id: MachineId,
+        node: &NodeName,
+        before: &MovedMachine,
+    ) -> Result<(), RolloutError> {
+        if !before.process.condition.is_asleep() {
+            if self.run.machine(id, node).await?.state == MachineState::Stopping {
+                self.run.stop(id, node, None).await?;
+            }
+            self.run.order(id, node, Order::Start).await?;
+        }
+        if before.takes_requests {
+            self.run.order(id, node, Order::Uncordon).await?;
+        }
+        Ok(())
+    }
+
+    async fn retire_originals(&self) -> Result<MoveEnd, RolloutError> {
         let Self { run, moved: Move { from, to, machine, copies }, .. } = self;
         if let Some(machine) = machine {
-            if machine.takes_requests {
-                unless_gone(run.order(machine.successor, to, Order::Uncordon).await)?;
+            match run.unless_away(from, self.check_still_stopped(machine.id)).await {
+                Ok(()) | Err(RolloutError::NodeAway(_) | RolloutError::Fleet(FleetError::NotFound(_))) => {}
+                Err(error @ RolloutError::StartedDuringMove(_)) => {
+                    run.note(error.to_string());
+                    self.record(ORIGINALS_STAY).await;
+                }
+                Err(error) => return Err(error),
             }
             run.destroy(machine.id, from).await?;
             run.note(format!("Machine {} is now {} on {to}", machine.id, machine.successor));
         }
+        if self.has_recorded(ORIGINALS_STAY) {
+            return Ok(MoveEnd::BothStay(RolloutError::BothVolumesStay(self.pairs())));
+        }
         for (original, copy) in copies {
-            if self.host.current_facts().level() >= PLACEMENT_LEVEL {
+            if self.is_upgraded() {
                 self.host.propose(Command::RecordMove { from: original.clone(), to: copy.clone() }).await?;
             }
             self.destroy_volume(original).await?;
             run.note(format!("volume {original} is now {copy} on {to}"));
         }
         run.spread().await;
-        Ok(())
+        Ok(MoveEnd::Moved)
     }
 
     /// Returns whether the original Machine is left to its node, which is unreachable.
@@ -102,21 +278,10 @@ impl<H: Host> VolumeMover<'_, H> {
         for copy in copies.values() {
             self.destroy_volume(copy).await?;
         }
-        let Some(machine) = machine.filter(|machine| !machine.process.condition.is_asleep()) else {
-            return Ok(false);
-        };
-        let starting = async {
-            if run
-                .machine(machine.id, from)
-                .await
-                .is_ok_and(|original| original.state == MachineState::Stopping)
-            {
-                run.stop(machine.id, from, None).await?;
-            }
-            Ok(unless_gone(run.order(machine.id, from, Order::Start).await)?)
-        };
-        match run.unless_away(from, starting).await {
+        let Some(machine) = machine else { return Ok(false) };
+        match run.unless_away(from, self.put_in_service(machine.id, from, machine)).await {
             Err(RolloutError::NodeAway(_)) => Ok(true),
+            Err(RolloutError::Fleet(FleetError::NotFound(_))) => Ok(false),
             result => result.map(|()| false),
         }
     }
@@ -136,8 +301,4 @@ fn check_movable(machine: &MachineJson) -> Result<(), RolloutError> {
         return Err(RolloutError::Immovable(machine.id));
     }
     Ok(())
-}
-
-fn unless_gone(result: Result<(), FleetError>) -> Result<(), FleetError> {
-    if matches!(result, Err(FleetError::NotFound(_))) { Ok(()) } else { result }
 }

@@ -11,7 +11,7 @@ use skein_model::{MachineId, NodeName};
 use ulid::Ulid;
 
 use super::journal::{Journal, insist};
-use super::moves::VolumeMover;
+use super::moves::{MoveEnd, VolumeMover};
 use super::unlisted::add_unlisted;
 use crate::error::RolloutError;
 use crate::fleet::{Fleet as _, Host};
@@ -73,7 +73,13 @@ impl<H: Host> Rollout<'_, H> {
     }
 
     fn mover(&self) -> Option<VolumeMover<'_, H>> {
-        self.run.target.moved.as_ref().map(|moved| VolumeMover { host: self.host, run: &self.run, moved })
+        self.run.target.moved.as_ref().map(|moved| VolumeMover {
+            host: self.host,
+            app: self.release.app,
+            run: &self.run,
+            journal: &self.journal,
+            moved,
+        })
     }
 
     fn is_continued(&self) -> bool {
@@ -105,12 +111,18 @@ impl<H: Host> Rollout<'_, H> {
                 return self.fail(error).await;
             }
         }
-        match self.mover() {
-            Some(mover) if !mover.has_copies() => return self.fail(RolloutError::Interrupted("move")).await,
-            Some(mover) => mover.finish().await?,
-            None => self.run.finish().await?,
+        let Some(mover) = self.mover() else {
+            self.run.finish().await?;
+            return self.end(&self.run, ReleaseStatus::Complete, None).await;
+        };
+        match Box::pin(mover.finish()).await? {
+            MoveEnd::Moved => self.end(&self.run, ReleaseStatus::Complete, None).await,
+            // Only a complete release makes the successor one of the app's Machines.
+            MoveEnd::BothStay(error) => {
+                self.end(&self.run, ReleaseStatus::Complete, Some(error.to_string())).await
+            }
+            MoveEnd::Returned(error) => self.fail(error).await,
         }
-        self.end(&self.run, ReleaseStatus::Complete, None).await
     }
 
     async fn is_committed(&self) -> Result<bool, RolloutError> {

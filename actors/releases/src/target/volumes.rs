@@ -156,13 +156,13 @@ impl PlannedMachines<'_> {
             .machines
             .iter()
             .find(|seen| seen.actual.node == from && !seen.actual.volumes.is_empty());
-        // Otherwise a request could start a Machine that was stopped for the move.
-        if !inventory.node(&from).is_some_and(|node| node.is_alive && node.is_draining)
+        if !inventory.node(&from).is_some_and(|node| node.is_alive)
             || holder.is_some_and(|holder| !holder.is_reachable)
         {
-            return Err(TargetError::NotDrained(from));
+            return Err(TargetError::SourceAway(from));
         }
-        let Some(node) = inventory.node(&to).filter(|node| node.accepts_machines()) else {
+        let Some(node) = inventory.node(&to).filter(|node| node.accepts_machines() && node.name != from)
+        else {
             return Err(TargetError::NotAccepting(to));
         };
         node.check_room().map_err(TargetError::Placement)?;

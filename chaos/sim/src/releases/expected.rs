@@ -142,6 +142,12 @@ impl Expected {
             "the volumes are {data:?} instead of {:?}",
             self.layout.data
         );
+        for volume in &world.written {
+            ensure!(
+                world.facts.volume(&volume.parse()?).is_some(),
+                "{volume} is destroyed with writes that no copy has"
+            );
+        }
         let mut all = BTreeSet::new();
         let mut volumes =
             world.facts.all_volumes().map(|volume| world.originals.get(&volume.id).unwrap_or(&volume.id));

@@ -42,6 +42,7 @@ fn own(world: &mut World, node: usize, id: MachineId) -> Result<&mut Machine, Fl
 fn obey(world: &mut World, node: usize, id: MachineId, order: Order) -> Result<(), FleetError> {
     let now_ms = world.now_ms();
     let machine = own(world, node, id)?;
+    let mounts = machine.json.config.mounts.clone();
     match order {
         Order::Start | Order::Restart { .. } if machine.json.state == MachineState::Stopping => {
             return Err(FleetError::Refused("it is stopping".to_owned()));
@@ -56,6 +57,9 @@ fn obey(world: &mut World, node: usize, id: MachineId, order: Order) -> Result<(
         }
         Order::Uncordon => machine.json.cordoned = false,
         Order::Destroy => _ = world.nodes[node].machines.remove(&id),
+    }
+    if matches!(order, Order::Start | Order::Restart { .. }) {
+        world.written.extend(mounts.into_iter().map(|mount| mount.volume));
     }
     world.nodes[node].changes.send_replace(());
     Ok(())
@@ -78,6 +82,9 @@ fn configure(
         {
             return Err(FleetError::Refused(format!("volume {} is not free on this node", mount.volume)));
         }
+    }
+    if launch.starts {
+        world.written.extend(launch.config.mounts.iter().map(|mount| mount.volume.clone()));
     }
     machine.json.config = launch.config;
     machine.json.cordoned |= launch.is_cordoned;
@@ -181,7 +188,7 @@ impl Fleet for SimHost {
         let members = world.nodes.iter().enumerate().filter(|(_, node)| facts.node(node.number).is_some());
         let known = members.map(|(index, node)| KnownNode {
             is_alive: world.seems_alive(self.index, index),
-            is_draining: node.is_draining,
+            is_draining: false,
             // Other apps fill the nodes unevenly.
             machines: node.machines.len() + index % 3 * 2,
             room: Some(node.room),
@@ -378,11 +385,18 @@ impl Host for SimHost {
             if world.nodes[node].away_ms.is_some() {
                 return Err(no_answer());
             }
+            world.written.remove(from.as_str());
             let original = world.originals.get(from).unwrap_or(from).clone();
             world.originals.insert(to.clone(), original);
             world.apply(command).map_err(|refusal| FleetError::Refused(refusal.to_string()))
         };
         fleet.call(node, copy).await
+    }
+
+    async fn copy_back(&self, _: &VolumeId, copy: &VolumeId) -> Result<(), FleetError> {
+        self.catch_up().await?;
+        self.world.get().written.remove(copy.as_str());
+        Ok(())
     }
 
     fn lift_hold(&self, id: MachineId) {
@@ -405,6 +419,7 @@ impl Host for SimHost {
             LocalTask::Start(id) => obey(world, self.index, id, Order::Start),
             LocalTask::Restart(id) => obey(world, self.index, id, Order::Restart { drain: None }),
             LocalTask::Stop(id) => obey(world, self.index, id, Order::Stop { drain: None }),
+            LocalTask::Uncordon(id) => obey(world, self.index, id, Order::Uncordon),
             // The model has no files.
             LocalTask::RemoveFiles(_) | LocalTask::Sweep => Ok(()),
         }

@@ -88,7 +88,6 @@ pub(super) fn command(world: &SharedWorld, expected: &Expected, turn: usize) -> 
         10 => {
             let from = world.below(2);
             let nodes = &mut world.get().nodes;
-            nodes[from].is_draining = true;
             ("move", Change::Move { from: nodes[from].name.clone(), to: nodes[1 - from].name.clone() })
         }
         _ => ("deploy", deploy(world, &value, turn > 0)),

@@ -1,6 +1,6 @@
 //! The nodes, their Machines and the cluster store. The cluster store itself never fails; nodes lose their way to it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use skein_entropy::Entropy;
@@ -31,7 +31,6 @@ pub(super) struct Node {
     pub(super) changes: watch::Sender<()>,
     /// Since when it is cut off or dead.
     pub(super) away_ms: Option<u64>,
-    pub(super) is_draining: bool,
     pub(super) region: String,
     pub(super) room: Room,
     /// It stays in the list, and is away for ever.
@@ -48,7 +47,6 @@ impl Node {
             facts: watch::Sender::new((0, Arc::new(facts.clone()))),
             changes: watch::Sender::new(()),
             away_ms: None,
-            is_draining: false,
             region: node.region.to_string(),
             room: ROOMY,
             is_removed: false,
@@ -66,6 +64,8 @@ pub(super) struct World {
     pub(super) entropy: Entropy,
     /// The volume whose files each copy has.
     pub(super) originals: BTreeMap<VolumeId, VolumeId>,
+    /// The volumes that a process has had since their last copy.
+    pub(super) written: BTreeSet<String>,
     pub(super) log: Vec<String>,
     /// The first thing that a node was asked for and must never be.
     pub(super) violation: Option<String>,
@@ -97,6 +97,7 @@ impl SharedWorld {
             facts,
             entropy: Entropy::seeded(seed),
             originals: BTreeMap::new(),
+            written: BTreeSet::new(),
             log: Vec::new(),
             violation: None,
             began: Instant::now(),
