@@ -10,6 +10,7 @@ use skein_model::machine::MachineJson;
 use skein_releases::health::{Demands, Verdict, grace_time};
 
 use crate::fleet::ApiFleet;
+use crate::node::quorum::QuorumReport;
 use crate::progress::while_pulling;
 
 const START_TIMEOUT: Duration = Duration::from_secs(60);
@@ -39,15 +40,25 @@ pub(crate) async fn wait_until_started(
     Ok(())
 }
 
-/// Warns of a standby that would fail together with a Machine that it stands in for.
+/// Warns of a standby that would fail together with a Machine that it stands in for, or would not start without it.
 pub(crate) async fn check_standby(client: &Client, standby: &MachineJson) -> anyhow::Result<()> {
     for watched in standby.config.standbys() {
         let places = client.seen_machine(watched).await?;
-        let own = client.nodes().await?.into_iter().find(|node| Some(&node.name) == standby.node.as_ref());
-        if let Some(node) = own.filter(|node| places.iter().any(|seen| seen.node == node.number)) {
+        let nodes = client.nodes().await?;
+        let host = nodes.iter().find(|node| places.iter().any(|seen| seen.node == node.number));
+        let Some(node) = host else {
+            crate::out::note(&format!("warning: no node knows a Machine {watched} for the standby to watch"));
+            continue;
+        };
+        if standby.node.as_ref() == Some(&node.name) {
             crate::out::note(&format!(
                 "warning: the standby shares the server {} with Machine {watched}, and fails with it; add a server in {}, or choose another region",
                 node.name, node.region
+            ));
+        } else if QuorumReport::of(&nodes).critical_servers.contains(&node.name) {
+            crate::out::note(&format!(
+                "warning: the standby will not start when {} fails, because the cluster store has no quorum without that server; it needs three live servers",
+                node.name
             ));
         }
     }

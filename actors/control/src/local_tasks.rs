@@ -33,10 +33,15 @@ impl LocalTasks {
             match local_task {
                 LocalTask::Deferred(deferred) => self.settle(&deferred).await,
                 LocalTask::DestroyOrphan(id) => self.destroy_orphan(id).await,
-                LocalTask::Start(id) => self.machines.start_machine(id).await.map(drop),
+                LocalTask::SetMetadata { machine, key, value } => {
+                    self.machines.set_metadata(machine, [(key, Some(value))].into(), None).await
+                }
+                LocalTask::Start(id) | LocalTask::StepIn { standby: id, .. } => {
+                    self.machines.start_machine(id).await.map(drop)
+                }
                 LocalTask::Restart(id) => self.machines.drain_and_restart(id, None).await,
                 LocalTask::Stop(id) => self.machines.drain_and_stop(id, None).await,
-                LocalTask::Uncordon(id) => self.machines.cordon(id, false).await,
+                LocalTask::Uncordon(id) => self.machines.uncordon(id).await,
                 // The files are kept while a Machine has them. The Machines of a destroyed app end a moment after its
                 // volumes, and a node of an older version destroys a volume without asking this node.
                 LocalTask::RemoveFiles(id) => {

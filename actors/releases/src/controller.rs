@@ -6,6 +6,7 @@ mod action;
 mod decide;
 mod holds;
 mod missed;
+mod standby;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -65,7 +66,7 @@ pub async fn run(host: impl Host) {
             let machines = host.own_machines();
             let facts = &host.current_facts();
             let local_status = &host.local_status();
-            let stepped_in = &decision.stepped_in;
+            let failures = &decision.failures;
             decision = decide(
                 &ControllerInput {
                     node: host.number(),
@@ -73,7 +74,7 @@ pub async fn run(host: impl Host) {
                     local_status,
                     uptime: began.elapsed(),
                     has_caught_up,
-                    stepped_in,
+                    failures,
                 },
                 machines,
             );

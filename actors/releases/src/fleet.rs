@@ -103,8 +103,8 @@ pub struct LocalStatus {
     pub cluster_view: Arc<ClusterView>,
     pub is_leader: bool,
     pub trusts_cluster_store: bool,
-    /// Whether it has just heard of the cluster store's leader. A node that is cut off takes all others for dead.
-    pub is_connected: bool,
+    /// How long ago it was last known to be on the side of the cluster store's quorum.
+    pub confirmed_ago: Option<Duration>,
     /// The stored Machines that get no process until the controller has compared them with the cluster store.
     pub held: BTreeSet<MachineId>,
 }
@@ -116,6 +116,16 @@ pub enum LocalTask {
     Deferred(Arc<Deferred>),
     DestroyOrphan(MachineId),
     Start(MachineId),
+    /// Starts a standby, unless the nodes answer of which gossip has no news.
+    StepIn {
+        standby: MachineId,
+        silent: Vec<NodeNumber>,
+    },
+    SetMetadata {
+        machine: MachineId,
+        key: String,
+        value: String,
+    },
     Restart(MachineId),
     Stop(MachineId),
     Uncordon(MachineId),

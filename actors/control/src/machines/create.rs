@@ -3,6 +3,7 @@
 
 use serde::{Deserialize, Serialize};
 use skein_api_types::machines::CreateMachine;
+use skein_events::EventKind;
 use skein_machine::Create;
 use skein_machine::privileged::Privileged;
 use skein_machine::validate::check_and_set_defaults;
@@ -173,12 +174,36 @@ impl Control {
             cordoned: body.skip_service_registration,
         };
         let machine = machines.create(create).await?;
+        warn_of_useless_standby(self, app.id, &machine);
         let lease = body
             .lease_ttl
             .filter(|ttl| *ttl > 0)
             .map(|ttl| self.take_lease(call, &machine, ttl, String::new()));
         self.remember(call, app.id, &machine.config).await;
         Ok(CreatedMachine { machine, nonce: lease.transpose()?.map(|lease| lease.nonce) })
+    }
+}
+
+/// Clients of the Machines API see no warning of the command line, so the app's log gets one.
+fn warn_of_useless_standby(control: &Control, app: AppId, standby: &MachineJson) {
+    let own = control.node();
+    for watched in standby.config.standbys() {
+        let Some(host) =
+            own.reader.load().machine(watched).filter(|seen| seen.record.app == app).map(|seen| seen.node)
+        else {
+            continue;
+        };
+        let reason = if host == own.number {
+            "it is on the same server"
+        } else if own.cluster_store.status().voters == [host] {
+            "the cluster store has no quorum without that Machine's server"
+        } else {
+            continue;
+        };
+        let text = format!("Machine {} can't step in for {watched}: {reason}", standby.id);
+        skein_events::emit(
+            skein_events::event(EventKind::MachineChange, text).of_app(app).of_machine(standby.id),
+        );
     }
 }
 

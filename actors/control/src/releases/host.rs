@@ -17,9 +17,6 @@ use crate::control::Control;
 use crate::error::ControlError;
 use crate::local_tasks::LocalTasks;
 
-/// Nodes ask the cluster store's leader every 3 s, and take longer than this to call a node dead.
-const CONNECTED_WITHIN: Duration = Duration::from_millis(3_200);
-
 #[derive(Clone)]
 pub struct NodeHost {
     control: Control,
@@ -54,7 +51,7 @@ impl Host for NodeHost {
             is_leader: cluster_store.status().leader == Some(self.number()),
             trusts_cluster_store: cluster_store.outdated().is_none(),
             held: self.control.node().machines.held(),
-            is_connected: cluster_store.current_ago().is_some_and(|ago| ago < CONNECTED_WITHIN),
+            confirmed_ago: cluster_store.current_ago(),
         }
     }
 
@@ -114,6 +111,13 @@ impl Host for NodeHost {
     }
 
     async fn perform(&self, local_task: LocalTask) -> Result<(), FleetError> {
+        if let LocalTask::StepIn { silent, .. } = &local_task {
+            for peer in Vec::from_iter(silent.iter().map(|node| self.control.peer(*node))) {
+                if peer.answers().await {
+                    return Err(FleetError::Unavailable(format!("{} still answers", peer.label())));
+                }
+            }
+        }
         Ok(self.local_tasks.perform(local_task).await.map_err(ControlError::from)?)
     }
 }

@@ -25,6 +25,8 @@ pub(super) async fn act(host: impl Host, action: Action) -> Result<(), RolloutEr
                 LocalTask::RemoveFiles(id) => Some(Command::EndVolume { id }),
                 LocalTask::DestroyOrphan(_)
                 | LocalTask::Start(_)
+                | LocalTask::StepIn { .. }
+                | LocalTask::SetMetadata { .. }
                 | LocalTask::Restart(_)
                 | LocalTask::Stop(_)
                 | LocalTask::Uncordon(_)

@@ -65,6 +65,10 @@ impl fmt::Display for Action {
                 write!(f, "destroy Machine {id}, whose app is gone")
             }
             Self::LocalTask(LocalTask::Start(id)) => write!(f, "start Machine {id}"),
+            Self::LocalTask(LocalTask::StepIn { standby, .. }) => write!(f, "start the standby {standby}"),
+            Self::LocalTask(LocalTask::SetMetadata { machine, key, .. }) => {
+                write!(f, "set {key} of Machine {machine}")
+            }
             Self::LocalTask(LocalTask::Restart(id)) => write!(f, "restart Machine {id}"),
             Self::LocalTask(LocalTask::Stop(id)) => write!(f, "stop Machine {id}"),
             Self::LocalTask(LocalTask::Uncordon(id)) => write!(f, "uncordon Machine {id}"),

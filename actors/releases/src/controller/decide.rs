@@ -1,7 +1,7 @@
 //! Decides what a node has to do to its own Machines and volumes. It compares states and follows no events, so it does
 //! not matter what the node has missed.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,12 +12,11 @@ use skein_model::{AppId, MachineId, NodeNumber};
 use super::action::{Action, Subject};
 use super::holds::{self, Hold};
 use super::missed::OwnMachines;
+use super::standby::{self, Failure};
 use crate::fleet::{LocalStatus, LocalTask};
 use crate::health::run_of;
 use crate::machine::exists;
 
-/// After this time, a node that has started has heard of all live nodes.
-const GOSSIP_TIME: Duration = Duration::from_secs(10);
 /// A last start that is further ahead than this was recorded by a wrong clock, so its true time is unknown.
 const CLOCK_TOLERANCE_MS: u64 = 300_000;
 
@@ -29,15 +28,15 @@ pub(crate) struct ControllerInput<'a> {
     pub(crate) uptime: Duration,
     /// Directly after a start, the facts may be older than the node's Machines.
     pub(crate) has_caught_up: bool,
-    /// That of the last decision.
-    pub(crate) stepped_in: &'a BTreeSet<MachineId>,
+    /// Those of the last decision.
+    pub(crate) failures: &'a BTreeMap<MachineId, Failure>,
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct Decision {
     pub(crate) actions: BTreeMap<Subject, Action>,
-    /// A standby starts once for each failure, so that a user can stop it.
-    pub(crate) stepped_in: BTreeSet<MachineId>,
+    /// By the standbys that they concern.
+    pub(crate) failures: BTreeMap<MachineId, Failure>,
     /// The held Machines that may run now.
     pub(crate) lifted: Vec<MachineId>,
     /// Whether time or gossip alone can lead to another decision.
@@ -57,7 +56,8 @@ pub(crate) fn decide(situation: &ControllerInput<'_>, machines: Vec<(AppId, Mach
                 Action::LocalTask(LocalTask::DestroyOrphan(machine.id)),
             );
         } else {
-            decision.add_timed_start(situation, app, &machine);
+            decision.add_standby(situation, app, &machine);
+            decision.add_schedule(local_status.now_ms, &machine);
             apps.entry(app).or_default().push(machine);
         }
     }
@@ -91,11 +91,7 @@ impl Decision {
             match hold {
                 Hold::Keep => {}
                 Hold::Lift => self.lifted.push(machine.id),
-                Hold::Stop => {
-                    _ = self
-                        .actions
-                        .insert(Subject::Machine(machine.id), Action::LocalTask(LocalTask::Stop(machine.id)))
-                }
+                Hold::Stop => self.add_task(machine.id, LocalTask::Stop(machine.id)),
             }
         }
     }
@@ -130,37 +126,60 @@ impl Decision {
         }
     }
 
-    fn add_timed_start(&mut self, situation: &ControllerInput<'_>, app: AppId, machine: &MachineJson) {
-        let LocalStatus { cluster_view, now_ms, is_connected, .. } = situation.local_status;
-        let watched = machine.config.standbys();
+    fn add_task(&mut self, machine: MachineId, local_task: LocalTask) {
+        self.actions.insert(Subject::Machine(machine), Action::LocalTask(local_task));
+    }
+
+    fn add_standby(&mut self, situation: &ControllerInput<'_>, app: AppId, machine: &MachineJson) {
+        let ControllerInput { facts, local_status, uptime, failures, .. } = *situation;
+        let mut silent = Vec::new();
+        for watched in machine.config.standbys() {
+            self.has_timers = true;
+            let known = standby::known_id(machine, watched);
+            let hosts = standby::silent_hosts(known, app, facts, local_status);
+            let seen = local_status.cluster_view.machine(known);
+            if hosts.is_empty() && seen.is_some_and(|seen| !seen.record.state.is_final()) {
+                continue;
+            }
+            // The controller reports releases that can't be read. They must not keep a standby down.
+            let present = standby::present_id(known, app, facts).unwrap_or(known);
+            if present != known {
+                let key = standby::successor_key(watched);
+                return self.add_task(
+                    machine.id,
+                    LocalTask::SetMetadata { machine: machine.id, key, value: present.to_string() },
+                );
+            }
+            silent.extend(hosts);
+        }
+        if silent.is_empty() {
+            return;
+        }
+        let resting_after = is_resting(machine).then(|| run_of(machine));
+        let mut failure = failures.get(&machine.id).copied().unwrap_or(Failure::new(uptime, resting_after));
+        if failure.observe(uptime, local_status.confirmed_ago, resting_after) {
+            self.add_task(machine.id, LocalTask::StepIn { standby: machine.id, silent });
+        }
+        self.failures.insert(machine.id, failure);
+    }
+
+    fn add_schedule(&mut self, now_ms: u64, machine: &MachineJson) {
         let period = machine.config.schedule();
-        self.has_timers |= !watched.is_empty() || period.is_some();
-        let is_lost = |id: &MachineId| match cluster_view.machine(*id) {
-            Some(other) => {
-                other.record.app == app && cluster_view.nodes.get(&other.node).is_some_and(|node| !node.alive)
-            }
-            // It runs on no live node, and may be on one that is unreachable.
-            None => {
-                situation.uptime > GOSSIP_TIME
-                    && situation.facts.nodes().any(|node| !cluster_view.nodes.contains_key(&node.number))
-            }
-        };
-        let has_stepped_in = situation.stepped_in.contains(&machine.id);
-        let is_needed = watched.iter().any(is_lost) && (*is_connected || has_stepped_in);
-        self.stepped_in.extend(is_needed.then_some(machine.id));
+        self.has_timers |= period.is_some();
         let since_ms =
             Some(run_of(machine)).filter(|ms| *ms > 0).unwrap_or(machine.instance_id.0.timestamp_ms());
         let is_due = period.is_some_and(|period| {
             since_ms > now_ms + CLOCK_TOLERANCE_MS
                 || Duration::from_millis(now_ms.saturating_sub(since_ms)) >= period
         });
-        let is_resting =
-            matches!(machine.state, MachineState::Created | MachineState::Stopped | MachineState::Failed);
-        if is_resting && (is_due || (is_needed && !has_stepped_in)) {
-            self.actions
-                .insert(Subject::Machine(machine.id), Action::LocalTask(LocalTask::Start(machine.id)));
+        if is_resting(machine) && is_due {
+            self.add_task(machine.id, LocalTask::Start(machine.id));
         }
     }
+}
+
+fn is_resting(machine: &MachineJson) -> bool {
+    matches!(machine.state, MachineState::Created | MachineState::Stopped | MachineState::Failed)
 }
 
 #[cfg(test)]

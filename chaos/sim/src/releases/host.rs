@@ -416,7 +416,13 @@ impl Host for SimHost {
             LocalTask::Deferred(deferred) if own(world, self.index, deferred.machine).is_err() => Ok(()),
             LocalTask::Deferred(deferred) => obey(world, self.index, deferred.machine, Order::Destroy),
             LocalTask::DestroyOrphan(id) => obey(world, self.index, id, Order::Destroy),
-            LocalTask::Start(id) => obey(world, self.index, id, Order::Start),
+            LocalTask::SetMetadata { machine, key, value } => {
+                own(world, self.index, machine)?.json.config.metadata.insert(key, value);
+                Ok(())
+            }
+            LocalTask::Start(id) | LocalTask::StepIn { standby: id, .. } => {
+                obey(world, self.index, id, Order::Start)
+            }
             LocalTask::Restart(id) => obey(world, self.index, id, Order::Restart { drain: None }),
             LocalTask::Stop(id) => obey(world, self.index, id, Order::Stop { drain: None }),
             LocalTask::Uncordon(id) => obey(world, self.index, id, Order::Uncordon),

@@ -14,7 +14,7 @@ fn actions(app: &App, has_caught_up: bool) -> Vec<Action> {
         local_status,
         uptime: Duration::ZERO,
         has_caught_up,
-        stepped_in: &BTreeSet::new(),
+        failures: &BTreeMap::new(),
     };
     decide(&situation, app.machines.iter().map(|machine| (APP, machine.clone())).collect())
         .actions
@@ -108,7 +108,7 @@ fn after_boot(app: &App, seconds: u64, has_caught_up: bool) -> Decision {
         local_status,
         uptime: Duration::from_secs(seconds),
         has_caught_up,
-        stepped_in: &BTreeSet::new(),
+        failures: &BTreeMap::new(),
     };
     decide(&situation, app.machines.iter().map(|machine| (APP, machine.clone())).collect())
 }
