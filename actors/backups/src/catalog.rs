@@ -27,7 +27,7 @@ use crate::cipher::{PublicKey, Seal};
 use crate::error::BackupError;
 use crate::store::Store;
 
-const SUMMARIES: &str = "backups";
+pub(crate) const SUMMARIES: &str = "backups";
 /// An object that no backup lists may belong to one that is under way, for this long.
 pub(crate) const UNLISTED: Duration = Duration::from_secs(48 * 3_600);
 const PARALLEL_READS: usize = 8;

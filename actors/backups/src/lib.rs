@@ -14,6 +14,7 @@
 //! | `archives` | Machines on their way, and volumes below format level 5 |
 //! | `create`, `schedule`, `upkeep` | makes a backup, and decides when |
 //! | `prune`, `retention` | removes old ones, and decides which |
+//! | `handover` | moves a directory of backups to another server |
 //! | `verify` | reads one through |
 //! | `restore`, `placement` | restores one, and decides where its nodes' contents go |
 
@@ -25,6 +26,7 @@ mod create;
 mod directory;
 mod error;
 mod handle;
+mod handover;
 mod jobs;
 mod meters;
 mod opened;

@@ -127,6 +127,7 @@ impl Backups {
                 let chunks = self.read_stream(node, stream, self.meters.begin(volume.app, &volume.id, 1));
                 self.register(self.unpack(chunks, &volume).await?, volume).await?;
             }
+            Request::CreateStore => self.create_store()?,
             Request::Copies => return Ok(Outcome::Copies(self.meters.read())),
         }
         Ok(Outcome::Done)

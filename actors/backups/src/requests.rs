@@ -124,6 +124,8 @@ pub(crate) enum Request {
     },
     /// Asks for the progress of the copies that the node receives.
     Copies,
+    /// Creates the directory of the plan's store.
+    CreateStore,
 }
 
 /// The first two are encoded like the `Option` that nodes of format level 3 send.

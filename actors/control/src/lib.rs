@@ -10,6 +10,7 @@ mod control;
 mod convergence;
 mod error;
 pub mod forward;
+mod holdings;
 mod images;
 mod lease;
 mod local_tasks;

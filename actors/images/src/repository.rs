@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use skein_cluster::BoxFuture;
 use skein_entropy as entropy;
@@ -190,6 +191,35 @@ impl Images {
         }
         failure.map_or(Ok(None), |reason| {
             Err(ImageError::Unavailable(format!("no second node took a copy of the image; {reason}")))
+        })
+    }
+
+    /// The images of which no other live node has a copy.
+    pub fn only_on(&self, node: NodeNumber) -> Vec<Arc<Image>> {
+        let has_other =
+            |image: &Image| image.holders.iter().any(|other| *other != node && self.is_alive(*other));
+        self.facts()
+            .images()
+            .filter(|image| image.holders.contains(&node) && !has_other(image))
+            .cloned()
+            .collect()
+    }
+
+    /// Copies the images that only this node has to others, where these have room.
+    pub fn hand_over(&self) -> BoxFuture<'_, Result<(), ImageError>> {
+        Box::pin(async move {
+            for image in self.only_on(self.0.config.node) {
+                let Image { app, digest, .. } = *image;
+                if let Some(node) = self.copy_to_peer(app, self.org_of(app)?, &image.blobs).await? {
+                    let uses = image.users.contains(&node);
+                    self.0
+                        .config
+                        .cluster_store
+                        .propose(Command::SetImageRoles { app, digest, node, holds: true, uses })
+                        .await?;
+                }
+            }
+            Ok(())
         })
     }
 

@@ -10,12 +10,14 @@ use skein_api_types::backups::{
 };
 use skein_api_types::certificates::{CertificateDetail, CustomCertificate};
 use skein_api_types::ips::{AddedPool, ChangePool, PoolList, ReachJson};
-use skein_api_types::servers::{LinkCheckJson, ProbeJson, ProbePort, RotatedJson, ServerSettingsJson};
+use skein_api_types::servers::{
+    HandOver, HoldingJson, HoldingKind, LinkCheckJson, ProbeJson, ProbePort, RotatedJson, ServerSettingsJson,
+};
 use skein_api_types::volumes::VolumeCopyJson;
 use skein_model::{AppName, NodeName, VolumeId};
 
 use crate::call::Call;
-use crate::client::{Client, EMPTY};
+use crate::client::{Client, EMPTY, json};
 use crate::path;
 
 impl Client {
@@ -26,6 +28,17 @@ impl Client {
 
     pub fn volume_copies(&self) -> Call<Vec<VolumeCopyJson>> {
         self.get("/skein/v1/volume_copies")
+    }
+
+    /// What the cluster would lose with the node.
+    pub fn holdings(&self, node: &NodeName) -> Call<Vec<HoldingJson>> {
+        self.get(&path!("/skein/v1/nodes/{}/holdings", node))
+    }
+
+    pub fn hand_over(&self, node: &NodeName, kind: HoldingKind) -> Call<()> {
+        self.with_extra_time(BACKUP_TIMEOUT)
+            .send(Method::POST, &path!("/skein/v1/nodes/{}/hand_over", node), &json(&HandOver { kind }))
+            .done()
     }
 
     /// Has a node test its ways to all others.

@@ -80,3 +80,46 @@ pub struct RotatedJson {
     /// What else the operator has to do.
     pub notes: Vec<String>,
 }
+
+/// Something that only one node has, and that the cluster would lose with it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HoldingJson {
+    pub kind: HoldingKind,
+    pub description: String,
+    /// Whether the removal of a live node tries to give it to another one. Volumes move only if the operator asks for that.
+    pub is_movable: bool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum HoldingKind {
+    Volumes,
+    Snapshots,
+    Machines,
+    Images,
+    Backups,
+    Egress,
+    Peers,
+    Dns,
+}
+
+impl HoldingKind {
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Volumes => "volumes",
+            Self::Snapshots => "snapshots",
+            Self::Machines => "machines",
+            Self::Images => "images",
+            Self::Backups => "backups",
+            Self::Egress => "egress",
+            Self::Peers => "peers",
+            Self::Dns => "dns",
+        }
+    }
+}
+
+/// Asks a node to give its images or its backups to another one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HandOver {
+    pub kind: HoldingKind,
+}

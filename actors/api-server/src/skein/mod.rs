@@ -77,6 +77,8 @@ pub(super) fn routes() -> Vec<Route> {
         post("/skein/v1/nodes/{node}/drain", Operator, nodes::drain).repairs(),
         post("/skein/v1/nodes/{node}/evacuate", Operator, nodes::evacuate),
         post("/skein/v1/nodes/{node}/catch_up", Operator, nodes::catch_up),
+        get("/skein/v1/nodes/{node}/holdings", Operator, servers::holdings),
+        post("/skein/v1/nodes/{node}/hand_over", Operator, servers::hand_over),
         post("/skein/v1/nodes/{node}/undrain", Operator, nodes::undrain).repairs(),
         get("/skein/v1/nodes/{node}/limits", Operator, nodes::limits),
         get("/skein/v1/nodes/{node}/actors", Operator, nodes::actors).repairs(),

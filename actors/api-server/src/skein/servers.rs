@@ -5,7 +5,8 @@ use std::time::Duration;
 use axum::extract::{Path, State};
 use axum::http::request::Parts;
 use axum::response::Response;
-use skein_api_types::servers::{ProbeJson, ProbePort, RotatedJson, ServerSettingsJson};
+use skein_api_types::backups::BACKUP_TIMEOUT;
+use skein_api_types::servers::{HandOver, ProbeJson, ProbePort, RotatedJson, ServerSettingsJson};
 use skein_cluster::echo;
 use skein_cluster::identity::certificate_pem;
 use skein_model::facts::{Command, Facts, OPERATIONS_LEVEL, Scope, Source};
@@ -14,8 +15,8 @@ use skein_node::{OPERATOR_TOKEN_NAME, keys, link_check};
 use super::nodes::number_of;
 use crate::ApiState;
 use crate::auth::Caller;
-use crate::body::JsonBody;
 use crate::body::complete::ok;
+use crate::body::{JsonBody, ok_true};
 use crate::error::ApiError;
 use crate::forward::unless_here;
 
@@ -50,6 +51,37 @@ pub(super) async fn ignored_settings(
     let forwarded =
         unless_here(&state, Some(number_of(&state, &name)?), &parts, (&(), CHECK_TIMEOUT)).await?;
     Ok(forwarded.unwrap_or_else(|| ok(&node.config.ignored_keys(&state.facts(), node.number))))
+}
+
+/// A dead node is described by what the others know of it.
+pub(super) async fn holdings(
+    State(state): State<ApiState>,
+    caller: Caller,
+    Path(name): Path<String>,
+    parts: Parts,
+) -> Result<Response, ApiError> {
+    let number = number_of(&state, &name)?;
+    let is_alive = state.node().reader.load().nodes.get(&number).is_some_and(|node| node.alive);
+    match unless_here(&state, is_alive.then_some(number), &parts, (&(), CHECK_TIMEOUT)).await? {
+        Some(response) => Ok(response),
+        None => Ok(ok(&state.control().holdings(caller, number).await?)),
+    }
+}
+
+pub(super) async fn hand_over(
+    State(state): State<ApiState>,
+    caller: Caller,
+    Path(name): Path<String>,
+    parts: Parts,
+    JsonBody(body): JsonBody<HandOver>,
+) -> Result<Response, ApiError> {
+    if let Some(response) =
+        unless_here(&state, Some(number_of(&state, &name)?), &parts, (&body, BACKUP_TIMEOUT)).await?
+    {
+        return Ok(response);
+    }
+    state.control().hand_over(caller, body.kind).await?;
+    Ok(ok_true())
 }
 
 pub(super) async fn probe(

@@ -29,7 +29,7 @@ pub(crate) struct Directory {
 }
 
 impl Directory {
-    async fn call(&self, path: &str, action: Action) -> Result<Found, BackupError> {
+    pub(crate) async fn call(&self, path: &str, action: Action) -> Result<Found, BackupError> {
         let call = DirectoryCall { location: self.location.clone(), path: path.to_owned(), action };
         let Some((backhaul, node)) = &self.keeper else { return call.carry_out().await };
         let answer =

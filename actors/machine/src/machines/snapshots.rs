@@ -118,6 +118,11 @@ impl Machines {
         Ok(snapshots.into_iter().filter(|snapshot| snapshot.volume == *volume).collect())
     }
 
+    /// Also those of volumes that were destroyed or moved.
+    pub async fn all_snapshots(&self) -> Result<Vec<VolumeSnapshot>, MachineError> {
+        all_snapshots(&self.shared).await
+    }
+
     /// A snapshot whose files are complete.
     pub async fn snapshot(&self, id: &SnapshotId) -> Result<Option<VolumeSnapshot>, MachineError> {
         let found =
