@@ -3,6 +3,8 @@
 mod actors;
 mod bird_config;
 mod check;
+pub(crate) mod drain;
+pub(crate) mod holdings;
 pub(crate) mod move_volumes;
 pub(crate) mod quorum;
 mod recover;
@@ -59,7 +61,7 @@ pub(crate) enum NodeCommand {
     Remove {
         /// The node
         name: NodeName,
-        /// First moves its volumes, with their Machines, to other nodes of its region
+        /// First moves its volumes, with their Machines, to other nodes of its region, and then drains it
         #[arg(long)]
         move_volumes: bool,
         /// Moves them to this node instead
@@ -184,7 +186,13 @@ pub(crate) async fn run(command: NodeCommand, ctx: &Ctx) -> anyhow::Result<()> {
         NodeCommand::Add { region } => add(&client, region, ctx).await,
         NodeCommand::Check => check::run(&client, ctx).await,
         NodeCommand::Remove { name, move_volumes, to, confirmed } => {
-            remove::run(&client, &name, (move_volumes, to), confirmed, ctx).await
+            let departure = remove::Departure {
+                moves_volumes: move_volumes,
+                to: to.as_ref(),
+                drains: false,
+                guard: None,
+            };
+            remove::run(&client, &name, departure, confirmed, ctx).await
         }
         NodeCommand::Limits { name } => {
             let limits = client.node_limits(&name).await?;

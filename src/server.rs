@@ -7,7 +7,6 @@
 mod binary;
 mod changes;
 mod config;
-mod drain;
 mod files;
 mod helper;
 mod protocol;

@@ -4,16 +4,23 @@
 //! A release does that.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
-use anyhow::{Context as _, ensure};
+use anyhow::{Context as _, anyhow, ensure};
 use skein_api_client::Client;
 use skein_api_types::NodeJson;
 use skein_api_types::releases::Change;
 use skein_api_types::volumes::VolumeJson;
 use skein_model::{AppName, NodeName};
 use skein_releases::placement::{KnownNode, Needs, place};
+use tokio::time::{Instant, sleep};
 
+use crate::progress::while_copying;
 use crate::{older_clusters, releases};
+
+/// How long the command waits for a destination that has died.
+const LOSS_TIME: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The volumes of all apps on a node.
 pub(crate) async fn volumes_on(client: &Client, node: &NodeName) -> anyhow::Result<Vec<VolumeJson>> {
@@ -39,9 +46,10 @@ pub(super) async fn run(
     volumes: &[VolumeJson],
 ) -> anyhow::Result<()> {
     let name = &from.name;
+    if volumes.is_empty() {
+        return Ok(());
+    }
     ensure!(from.alive, "{name} is dead, so its volumes can't be read");
-    // Otherwise a request could start a Machine that was stopped for the move.
-    ensure!(from.draining, "{name} is alive: drain it first with `skein node drain {name}`");
     if !client.status().await?.has_rollouts {
         let to = destination(client, from, to, &[]).await?;
         return older_clusters::move_volumes(client, name, &to, volumes).await;
@@ -50,19 +58,54 @@ pub(super) async fn run(
         volumes.iter().map(|volume| volume.app_name.parse()).collect::<Result<BTreeSet<AppName>, _>>()?
     {
         // That may be the move of an interrupted command.
-        releases::wait_for_other(client, &app).await?;
+        while_copying(client, Some(&app), releases::wait_for_other(client, &app)).await?;
         loop {
             let volumes = client.volumes(&app).await?;
             if volumes.iter().all(|volume| volume.zone.as_ref() != Some(name)) {
                 break;
             }
-            let change =
-                Change::Move { from: name.clone(), to: destination(client, from, to, &volumes).await? };
-            let moved = releases::release(client, &app, &change).await;
+            let to = destination(client, from, to, &volumes).await?;
+            let change = Change::Move { from: name.clone(), to: to.clone() };
+            let moved = tokio::select! {
+                moved = while_copying(client, Some(&app), releases::release(client, &app, &change)) => moved,
+                () = until_lost(client, &to) => Err(stalled(client, &app, name, &to).await?),
+            };
             moved.with_context(|| format!("a volume of {app} was not moved, and {name} stays"))?;
         }
     }
     Ok(client.barrier().await?)
+}
+
+async fn until_lost(client: &Client, name: &NodeName) {
+    let mut deadline = Instant::now() + LOSS_TIME;
+    while Instant::now() < deadline {
+        sleep(POLL_INTERVAL).await;
+        // If the API fails, the release's progress reports it.
+        if !client.nodes().await.is_ok_and(|nodes| nodes.iter().any(|node| node.name == *name && !node.alive))
+        {
+            deadline = Instant::now() + LOSS_TIME;
+        }
+    }
+}
+
+/// Explains a move that waits for its dead destination.
+async fn stalled(
+    client: &Client,
+    app: &AppName,
+    from: &NodeName,
+    to: &NodeName,
+) -> anyhow::Result<anyhow::Error> {
+    let volumes = client.volumes(app).await?;
+    let on = |node| {
+        let there = volumes.iter().filter(|volume| volume.zone.as_ref() == Some(node));
+        Vec::from_iter(there.map(|volume| volume.id.as_str())).join(", ")
+    };
+    Ok(anyhow!(
+        "{to} is dead, and its copy may have newer writes, so both volumes stay: {} on {from}, and {} on {to}. The move \
+         ends when {to} is back. After `skein node remove {to}`, the app runs on {from} again, without those writes",
+        on(from),
+        on(to)
+    ))
 }
 
 /// The `named` node, or else one of the same region, apart from the app's other `volumes` that are in use.

@@ -4,21 +4,34 @@ use std::collections::BTreeMap;
 
 use anyhow::bail;
 use skein_api_client::Client;
-use skein_api_types::SeenMachineJson;
 use skein_api_types::backups::BackupPlanJson;
 use skein_api_types::volumes::VolumeJson;
+use skein_api_types::{NodeJson, SeenMachineJson};
 use skein_model::NodeName;
 
+use super::drain::drained_for;
+use super::holdings::HoldingsGuard;
 use super::move_volumes;
 use crate::backup::key_file;
 use crate::ctx::Ctx;
 use crate::out::{self, Confirmed};
 
-/// Removes the node with exactly this name, after showing which Machines are lost with it.
+/// How a node leaves.
+pub(crate) struct Departure<'a> {
+    pub(crate) moves_volumes: bool,
+    /// The node that gets the volumes.
+    pub(crate) to: Option<&'a NodeName>,
+    /// Whether a live node is drained also if no volumes move. Otherwise the operator has to do that first.
+    pub(crate) drains: bool,
+    pub(crate) guard: Option<HoldingsGuard<'a>>,
+}
+
+/// Removes the node with exactly this name, after showing which Machines are lost with it. A node that this has to drain
+/// serves until everything has moved.
 pub(crate) async fn run(
     client: &Client,
     name: &NodeName,
-    (move_volumes, to): (bool, Option<NodeName>),
+    departure: Departure<'_>,
     confirmed: Confirmed,
     ctx: &Ctx,
 ) -> anyhow::Result<()> {
@@ -34,34 +47,44 @@ pub(crate) async fn run(
         "{name} has the volumes {}. They can move to another node first, which restarts their Machines.",
         names.join(", ")
     );
-    if !volumes.is_empty() && (move_volumes || (node.alive && confirmed.offer(&offer)?)) {
-        move_volumes::run(client, node, to.as_ref(), &std::mem::take(&mut volumes)).await?;
-    }
-    let advice =
-        if volumes.is_empty() || !node.alive { "" } else { " --move-volumes would move them first." };
-    let mut machines = client.seen_machines().await?;
-    machines.retain(|machine| machine.node == node.number && !machine.state.is_final());
-    let lost = describe_lost_machines(&machines);
-    let status = client.status().await?;
-    let replaced = if status.remembers_machines && !machines.is_empty() {
-        " Deployed Machines without volumes are replaced in its region."
-    } else {
-        ""
-    };
-    if !confirmed.confirm_irreversible(&format!(
-        "{name} leaves the cluster for good{lost}.{replaced} The volumes on it are lost.{advice}"
-    ))? {
+    let moves_volumes =
+        departure.moves_volumes || (!volumes.is_empty() && node.alive && confirmed.offer(&offer)?);
+    let moving = if moves_volumes { std::mem::take(&mut volumes) } else { Vec::new() };
+    let is_upgraded = client.status().await?.remembers_machines;
+    let mut machines = machines_on(client, node).await?;
+    machines.retain(|machine| moving.iter().all(|volume| volume.attached_machine_id != Some(machine.id)));
+    if !confirmed.confirm_irreversible(&consequence(node, &machines, &volumes, is_upgraded))? {
         return Ok(());
     }
-    let plan = client.backup_plan().optional().await?;
-    if node.alive && node.draining && !replaced.is_empty() {
-        evacuate(client, name).await?;
-        let left = client.seen_machines().await?;
-        machines.retain(|machine| left.iter().any(|other| other.id == machine.id && !other.state.is_final()));
+    let drains = node.alive && !node.draining && (departure.drains || moves_volumes);
+    if is_upgraded {
+        move_volumes::run(client, node, departure.to, &moving).await?;
+        if drains || (node.alive && node.draining) {
+            evacuate(client, node, departure.guard.as_ref()).await?;
+        }
     }
-    client.remove_node(name).await?;
+    let plan = client.backup_plan().optional().await?;
+    let removal = async {
+        if !is_upgraded {
+            // Earlier versions move volumes only from a drained node.
+            move_volumes::run(client, node, departure.to, &moving).await?;
+        }
+        // Until its drain, the node could get new Machines and volumes.
+        if let Some(guard) = &departure.guard {
+            guard.check(|_| false).await?;
+        } else if moves_volumes && let Some(new) = move_volumes::volumes_on(client, name).await?.first() {
+            bail!("{name} stays, because it has got the volume {} meanwhile; repeat the command", new.id);
+        }
+        machines = machines_on(client, node).await?;
+        Ok(client.remove_node(name).await?)
+    };
+    if drains {
+        drained_for(client, name, removal).await?;
+    } else {
+        removal.await?;
+    }
     out::note(&format!("{name} is removed{}", describe_lost_machines(&machines)));
-    if !replaced.is_empty() && !machines.is_empty() {
+    if is_upgraded && !machines.is_empty() {
         out::note(&format!(
             "deployed Machines without volumes return once a server in {} has room; until then `skein status` shows them as missing",
             node.region
@@ -75,10 +98,40 @@ pub(crate) async fn run(
     Ok(())
 }
 
+async fn machines_on(client: &Client, node: &NodeJson) -> anyhow::Result<Vec<SeenMachineJson>> {
+    let mut machines = client.seen_machines().await?;
+    machines.retain(|machine| machine.node == node.number && !machine.state.is_final());
+    Ok(machines)
+}
+
+fn consequence(
+    node: &NodeJson,
+    machines: &[SeenMachineJson],
+    volumes: &[VolumeJson],
+    replaces: bool,
+) -> String {
+    let mut text = format!("{} leaves the cluster for good{}.", node.name, describe_lost_machines(machines));
+    if replaces && !machines.is_empty() {
+        text += " Deployed Machines without volumes are replaced in its region.";
+    }
+    if !volumes.is_empty() {
+        text += " The volumes on it are lost.";
+        if node.alive {
+            text += " --move-volumes would move them first.";
+        }
+    }
+    text
+}
+
 /// Returns once the node's deployed Machines without volumes have successors, where its region has room for them.
-pub(crate) async fn evacuate(client: &Client, name: &NodeName) -> anyhow::Result<()> {
-    out::note(&format!("replacing the Machines of {name} that have no volumes"));
-    Ok(client.evacuate(name).await?)
+async fn evacuate(client: &Client, node: &NodeJson, guard: Option<&HoldingsGuard<'_>>) -> anyhow::Result<()> {
+    if !machines_on(client, node).await?.is_empty() {
+        out::note(&format!("replacing the Machines of {} that have no volumes", node.name));
+        client.evacuate(&node.name).await?;
+    }
+    let Some(guard) = guard else { return Ok(()) };
+    guard.hand_over().await?;
+    guard.check(|_| false).await
 }
 
 fn advise_restore(

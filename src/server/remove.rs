@@ -1,25 +1,23 @@
 //! `skein server remove`.
 
-use std::time::Duration;
-
 use anyhow::{Context as _, ensure};
 use clap::Args;
 use skein_api_client::Client;
+use skein_api_types::servers::HoldingKind;
 use skein_model::NodeName;
 
 use super::binary::BinaryArg;
 use super::config;
-use super::drain::{drain_within, undrain_after};
 use super::protocol::{CONFIG, DATA_DIR, Member, Request};
 use super::setup::{checks, describe_two_servers};
 use super::ssh::Server;
 use crate::contexts::Contexts;
 use crate::ctx::Ctx;
 use crate::login;
-use crate::node::{move_volumes, remove};
+use crate::node::holdings::{HoldingsGuard, parse_kind};
+use crate::node::move_volumes;
+use crate::node::remove::{self, Departure};
 use crate::out::{self, Confirmed};
-
-const DRAIN_TIME: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Args)]
 pub(crate) struct RemoveArgs {
@@ -35,6 +33,9 @@ pub(crate) struct RemoveArgs {
     /// The node that gets them [default: one of the same region]
     #[arg(long, value_name = "NODE", requires = "move_volumes")]
     to: Option<NodeName>,
+    /// Gives up what only this server has: volumes, snapshots, machines, images, backups, egress, peers or dns
+    #[arg(long, value_name = "KIND", value_delimiter = ',', value_parser = parse_kind)]
+    abandon: Vec<HoldingKind>,
     #[command(flatten)]
     binary: BinaryArg,
     #[command(flatten)]
@@ -96,6 +97,7 @@ pub(super) async fn run(args: RemoveArgs, ctx: &Ctx) -> anyhow::Result<()> {
     } else {
         format!("{data} stay, until you pass --purge")
     };
+    let guard = guard(&part, &args).await?;
     let consequence = consequence(&part, args.move_volumes).await?;
     if !args
         .confirmed
@@ -103,22 +105,10 @@ pub(super) async fn run(args: RemoveArgs, ctx: &Ctx) -> anyhow::Result<()> {
     {
         return Ok(());
     }
-    if let Part::OneOfSeveral { client, name, is_alive } = &part {
-        let leaving = async {
-            if *is_alive {
-                // Before the drain, the old Machines serve until their successors do.
-                if client.status().await?.remembers_machines {
-                    remove::evacuate(client, name).await?;
-                }
-                drain_within(client, name, DRAIN_TIME).await?;
-                client.gossip_barrier().await?;
-            }
-            remove::run(client, name, (args.move_volumes, args.to.clone()), Confirmed::YES, ctx).await
-        };
-        match leaving.await {
-            Err(error) if *is_alive => return Err(undrain_after(error, client, name).await),
-            left => left?,
-        }
+    if let Part::OneOfSeveral { client, name, .. } = &part {
+        let departure =
+            Departure { moves_volumes: args.move_volumes, to: args.to.as_ref(), drains: true, guard };
+        remove::run(client, name, departure, Confirmed::YES, ctx).await?;
     }
     helper.ask::<()>(&Request::Uninstall { purge: args.purge }).await?;
     helper.close().await?;
@@ -133,6 +123,22 @@ pub(super) async fn run(args: RemoveArgs, ctx: &Ctx) -> anyhow::Result<()> {
     }
     let node = member.map(|member| member.name);
     if ctx.json { out::json(&serde_json::json!({ "node": node, "purged": args.purge })) } else { Ok(()) }
+}
+
+/// Refuses, before anything changes, a server that has something alone which can't be handed over. Nodes of earlier
+/// versions can't tell.
+async fn guard<'a>(part: &'a Part, args: &'a RemoveArgs) -> anyhow::Result<Option<HoldingsGuard<'a>>> {
+    let Part::OneOfSeveral { client, name, is_alive } = part else { return Ok(None) };
+    if !client.status().await?.remembers_machines {
+        return Ok(None);
+    }
+    let guard = HoldingsGuard { client, node: name, abandoned: &args.abandon };
+    guard
+        .check(|holding| {
+            *is_alive && holding.is_movable && (args.move_volumes || holding.kind != HoldingKind::Volumes)
+        })
+        .await?;
+    Ok(Some(guard))
 }
 
 async fn consequence(part: &Part, moves_volumes: bool) -> anyhow::Result<String> {

@@ -11,11 +11,11 @@ use skein_model::NodeName;
 use tokio::time::{Instant, sleep};
 
 use super::binary::{Binary, BinaryArg};
-use super::drain::{drain_within, undrain_after};
 use super::protocol::{BINARY, Member, Request};
 use super::setup::{checks, until_listed};
 use super::ssh::{Helper, Server};
 use crate::ctx::Ctx;
+use crate::node::drain::{drain_within, undrain_after};
 use crate::out;
 
 /// The Machines of a drained node take no requests, so those in flight get only this long.
