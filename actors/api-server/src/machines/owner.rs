@@ -34,7 +34,8 @@ pub(crate) async fn at_owner(
     // A malformed id is treated like an unknown one.
     let id: MachineId =
         param("machine").and_then(|text| text.parse().ok()).ok_or_else(|| ApiError::not_found("machine"))?;
-    let machine = match state.control().find_machine(call, &app, id).await? {
+    let owner = state.control().find_machine(call, &app, id).await?;
+    let machine = match owner {
         Owner::Local(machine) => {
             parts.extensions.insert(machine);
             return Ok(next.run(Request::from_parts(parts, body)).await);
