@@ -46,6 +46,7 @@ mod links;
 mod lost_nodes;
 mod machines;
 mod membership;
+mod moves;
 mod privileges;
 mod project_scenarios;
 mod public_ports;

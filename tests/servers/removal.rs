@@ -36,8 +36,17 @@ fn closed_ports_are_named_at_once_and_servers_leave_with_or_without_their_data()
     second.host.sh("skein secrets set -a web COLOUR=green").expect_success();
     assert!(second.host.sh("sudo -u guest skein status").refused().contains("as root"));
 
-    world.refused("skein server remove iad-1", &["loses the volumes", "--yes"]);
-    world.run("skein server remove iad-1 --move-volumes --yes");
+    world.run("skein backup create; skein volumes snapshots create -a web $(skein volumes list -a web --json | jq -r .[0].id)");
+    world.refused(
+        "skein server remove iad-1 --yes",
+        &["the volume vol_", "the snapshot", "--abandon volumes,snapshots"],
+    );
+    world.refused("skein server remove iad-1 --abandon Volumes,snapshots", &["loses the volumes", "--yes"]);
+    world.prints(
+        "skein server remove iad-1 --move-volumes --abandon snapshots --yes",
+        &["copying the backups"],
+    );
+    world.run("skein backup verify --key ~/.config/skein/backup-*.key");
     assert!(world.run("skein volumes list -a web").contains("iad-2"));
     assert_eq!(first.files(), ["/etc/skein/node.toml", "/var/lib/skein"]);
     first.host.until("! pgrep -f '^(skein|python3|/usr/local)'");
