@@ -68,6 +68,7 @@ mod sessions;
 mod shares;
 mod sixpn;
 mod small_mtu;
+mod split_brain;
 mod suspend_and_checks;
 mod telemetry;
 mod tenants;
