@@ -67,7 +67,7 @@ ci-suites:
 test-full:
     #!/usr/bin/env bash
     failed=()
-    for task in fuzz-check sim-planted chaos-planted test-slow-rigs "test --test planted --test soak"; do
+    for task in fuzz-check sim-planted chaos-planted test-slow-rigs test-store "test --test planted --test soak"; do
         just $task || failed+=("just $task")
     done
     [ "${#failed[@]}" -eq 0 ] || { printf 'failed: %s\n' "${failed[@]}" >&2; exit 1; }
@@ -83,6 +83,10 @@ test-servers:
 # The checks of histories against PostgreSQL and etcd, and `skein chaos explore` against five bugs and 20 seeds without any.
 test-explore *names:
     cargo test --workspace --locked --test explore -- --nocapture --test-threads 4 "$@"
+
+# Histories of the cluster store under partitions, kills, joins and removals, for so many seeds. CI runs the first.
+test-store seeds="50":
+    SKEIN_SCALE="$1" cargo test --workspace --locked --test e2e -- --nocapture store_history::
 
 # Set-up, restart, crash, upgrades, reboot and removal of a server with systemd and ufw, in QEMU; see tests/systemd/run.
 test-systemd program="":

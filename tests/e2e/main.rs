@@ -69,6 +69,7 @@ mod shares;
 mod sixpn;
 mod small_mtu;
 mod split_brain;
+mod store_history;
 mod suspend_and_checks;
 mod telemetry;
 mod tenants;
