@@ -5,10 +5,10 @@ set positional-arguments := true
 # In a static binary, the crate getrandom does not find the C library's function by itself. It would wait for /dev/random
 # instead, which can take minutes in a virtual machine without a source of entropy.
 static := '-Ctarget-feature=+crt-static --cfg=getrandom_backend="linux_getrandom"'
-servers := "images:: limits:: lost_server:: https_proxy:: releases::server_ server_network:: public_ports:: restored_cluster_store:: revocation:: anycast:: first_year:: full_disk:: geo_dns:: laptop:: network:: package:: ports:: wildcard:: refusals:: removal:: restarts:: telemetry::running_ upgrades::"
+servers := "images:: limits:: lost_server:: https_proxy:: releases::server_ server_network:: public_ports:: restored_cluster_store:: revocation:: anycast:: first_year:: full_disk:: geo_dns:: laptop:: network:: package:: ports:: wildcard:: refusals:: removal:: replacement:: restarts:: telemetry::running_ upgrades::"
 
 # Each of these takes minutes, most of them with the host to itself.
-slow_rigs := "upgrades:: replicas:: dependencies::node_with_redis dependencies::python_with_postgres"
+slow_rigs := "upgrades:: replacement:: replicas:: dependencies::node_with_redis dependencies::python_with_postgres"
 
 [private]
 default:
@@ -72,7 +72,7 @@ test-full:
     done
     [ "${#failed[@]}" -eq 0 ] || { printf 'failed: %s\n' "${failed[@]}" >&2; exit 1; }
 
-# Upgrades of servers under load, PostgreSQL with replicas, and two further pairs of a client and a database.
+# Upgrades and replacements of servers under load, PostgreSQL with replicas, and two further pairs of a client and a database.
 test-slow-rigs:
     .ci/count-tests cargo test --workspace --locked --no-fail-fast --test acceptance --test servers -- {{ slow_rigs }}
 

@@ -16,6 +16,7 @@ mod package;
 mod ports;
 mod refusals;
 mod removal;
+mod replacement;
 mod telemetry;
 mod upgrades;
 mod wildcard;

@@ -19,7 +19,8 @@ const UPGRADE: &str = "echo >> /root/next; skein server upgrade --program /root/
 const DATABASE: &str = "app = 'db'\nmounts = { source = 'data', destination = '/data' }
 [[services]]\nprotocol = 'tcp'\ninternal_port = 5432\nports = [{ port = 5432 }]";
 
-fn under_load(world: &World, servers: &[Server], work: impl FnOnce()) -> Value {
+pub(crate) fn under_load(world: &World, servers: &[Server], work: impl FnOnce()) -> Value {
+    world.laptop.sh("rm -f /root/enough /var/log/load").expect_success();
     let addresses = Vec::from_iter(servers.iter().map(|server| server.ip.as_str())).join(" ");
     world.laptop.write("/root/load.py", include_str!("strict_load.py"));
     world.laptop.daemon("load", &format!("python3 /root/load.py {addresses}"));
