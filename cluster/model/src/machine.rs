@@ -1,6 +1,6 @@
 //! Types of a Machine in the JSON shape of the Machines API: configuration, state, checks and events.
 //!
-//! Source: `reference/openapi.json` (`fly.MachineConfig` and the types that it refers to) and
+//! Source: the OpenAPI document of the Machines API (`fly.MachineConfig` and the types that it refers to) and
 //! `machines/machine-states` of `superfly/docs`.
 
 mod contents;
