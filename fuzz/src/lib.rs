@@ -382,6 +382,7 @@ pub fn host_name(bytes: &[u8]) {
             local: false,
             has_name_server,
             is_of_cluster: false,
+            accepts_shared_addresses: false,
         };
         let proof = expected.proof(&records);
         let lower = text.to_ascii_lowercase();

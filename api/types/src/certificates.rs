@@ -145,7 +145,7 @@ pub struct DnsRequirements {
     pub cname: String,
     pub acme_challenge: AcmeChallenge,
     pub ownership: Ownership,
-    /// Whether the addresses are shared with other apps, and so do not prove ownership. An extension of Skein.
+    /// Whether the addresses do not prove ownership, because other apps share them. An extension of Skein.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub shared: bool,
     /// Whether `cname` leads to the app only if the operator gives it records of its own. An extension of Skein.

@@ -43,7 +43,7 @@ pub struct ExpectedRecords {
     pub bare: String,
     /// Whether the host name is a wildcard.
     pub wildcard: bool,
-    /// The app's public addresses. Of these, only the IPv6 ones prove ownership.
+    /// The app's public addresses. Of these, only its own IPv6 addresses name the app.
     pub addresses: Vec<(IpAddr, AddressKind)>,
     /// `<app>.<base domain>`.
     pub cname: String,
@@ -62,6 +62,8 @@ pub struct ExpectedRecords {
     pub has_name_server: bool,
     /// Whether the name is `*.<base domain>`, which belongs to no app.
     pub is_of_cluster: bool,
+    /// Whether the servers' addresses prove ownership, although all apps share them.
+    pub accepts_shared_addresses: bool,
 }
 
 impl ExpectedRecords {
@@ -74,6 +76,10 @@ impl ExpectedRecords {
         let settings = facts.settings()?;
         let name = hostname.name.as_str();
         let bare = name.strip_prefix("*.");
+        // An earlier proof counts, so that a certificate is still renewed after a second organization was created.
+        let is_trusted = facts.orgs().nth(1).is_none()
+            || !facts.is_tenant(app.org)
+            || facts.proof(name) == Some(Proof::Address);
         Some(Self {
             bare: bare.unwrap_or(name).to_owned(),
             wildcard: bare.is_some(),
@@ -85,7 +91,14 @@ impl ExpectedRecords {
             local: is_local(&settings.base_domain),
             has_name_server: facts.has_name_server(),
             is_of_cluster: false,
+            accepts_shared_addresses: is_trusted && can_use_shared_addresses(facts, hostname),
         })
+    }
+
+    /// The records for a host name that the operator adds, to an app of any organization.
+    pub fn for_operator(facts: &Facts, hostname: &HostnameEntry) -> Option<Self> {
+        let accepts_shared_addresses = can_use_shared_addresses(facts, hostname);
+        Some(Self { accepts_shared_addresses, ..Self::of(facts, hostname)? })
     }
 
     fn of_cluster(facts: &Facts) -> Option<Self> {
@@ -101,6 +114,7 @@ impl ExpectedRecords {
             local: false,
             has_name_server: facts.has_name_server(),
             is_of_cluster: true,
+            accepts_shared_addresses: false,
         })
     }
 
@@ -158,6 +172,26 @@ impl ExpectedRecords {
 
     /// The strongest proof that the name belongs to this app, if any.
     pub fn proof(&self, records: &Records) -> Option<Proof> {
+        let proof = self.proof_naming_the_app(records);
+        let by_shared_addresses =
+            self.accepts_shared_addresses && self.is_direct(records) && !self.may_name_another_app(records);
+        if by_shared_addresses && proof != Some(Proof::Text) { Some(Proof::Address) } else { proof }
+    }
+
+    fn may_name_another_app(&self, records: &Records) -> bool {
+        let below_base = self.cname[self.app_name().len()..].to_ascii_lowercase();
+        let is_own =
+            |target: &str| self.acme_challenge.iter().chain([&self.cname]).any(|own| same_name(own, target));
+        let is_foreign = |target: &String| {
+            target.trim_end_matches('.').to_ascii_lowercase().ends_with(&below_base) && !is_own(target)
+        };
+        records.unanswered.is_some()
+            || (!records.ownership.is_empty() && !self.has_ownership_text(records))
+            || records.cname.iter().chain(&records.acme_challenge).any(is_foreign)
+    }
+
+    /// The strongest proof that does not rest on shared addresses. Only such a proof decides between two apps.
+    pub fn proof_naming_the_app(&self, records: &Records) -> Option<Proof> {
         if self.has_ownership_text(records) {
             return Some(Proof::Text);
         }
@@ -230,6 +264,16 @@ impl ExpectedRecords {
         let addresses: Vec<String> = records.addresses.iter().map(ToString::to_string).collect();
         CertificateProblem::new(Reason::NotOwned, &addresses.join(", "))
     }
+}
+
+/// Whether the app has only the servers' addresses, and the host name is a single one that leads to no other app.
+fn can_use_shared_addresses(facts: &Facts, hostname: &HostnameEntry) -> bool {
+    let name = hostname.name.as_str();
+    let addresses = facts.public_addresses(hostname.app);
+    !name.starts_with("*.")
+        && !addresses.is_empty()
+        && addresses.iter().all(|(ip, _)| facts.stands_for_shared(*ip))
+        && !facts.covers_other_app(hostname.app, name)
 }
 
 fn same_name(a: &str, b: &str) -> bool {

@@ -25,11 +25,25 @@ pub(super) async fn claim(
     let other_claim = facts.hostname(name.as_str()).filter(|hostname| hostname.app != app);
     let (proof, from) = match other_claim {
         Some(current) => (Some(prove_ownership(state, &facts, current, app).await?), Some(current.app)),
-        None => ((vouch && local && caller.is_operator()).then_some(Proof::Operator), None),
+        None if !caller.is_operator() => (None, None),
+        None if local => (vouch.then_some(Proof::Operator), None),
+        None => {
+            let hostname = HostnameEntry { name: name.clone(), app, acme, created_ms: clock::unix_ms() };
+            (prove_as_operator(state, &facts, &hostname).await, None)
+        }
     };
     let name = name.clone();
     state.propose(Command::ClaimHostname { app, name, acme, proof, from }).await?;
     Ok(())
+}
+
+/// Looks for a proof that counts only for the operator. Later checks of DNS do not know who has added the name.
+async fn prove_as_operator(state: &ApiState, facts: &Facts, hostname: &HostnameEntry) -> Option<Proof> {
+    let expected = ExpectedRecords::for_operator(facts, hostname)?;
+    if expected == ExpectedRecords::of(facts, hostname)? {
+        return None;
+    }
+    expected.proof(&state.node().resolver.records(&hostname.name).await)
 }
 
 /// Checks that the DNS records of the name point to `app` and no longer to the app that has the name now.
@@ -46,7 +60,8 @@ async fn prove_ownership(
         return Err(ApiError::not_found("app"));
     };
     let records = state.node().resolver.records(&current.name).await;
-    let proof = claimant.proof(&records).filter(|_| !owner.needs_no_proof && owner.proof(&records).is_none());
+    let is_contested = owner.needs_no_proof || owner.proof_naming_the_app(&records).is_some();
+    let proof = if is_contested { None } else { claimant.proof_naming_the_app(&records) };
     proof.ok_or_else(|| {
         ApiError::conflict(format!(
             "the host name \"{}\" belongs to another app; if it is yours, make the TXT record _fly-ownership.{} \

@@ -101,7 +101,7 @@ pub(super) fn detail(
         dns_requirements: DnsRequirements {
             a,
             aaaa,
-            shared: !is_proven && !addresses.is_empty(),
+            shared: !is_proven && !expected.accepts_shared_addresses && !addresses.is_empty(),
             cname: expected.cname.clone(),
             no_alias: !expected.can_be_alias(),
             acme_challenge: AcmeChallenge {

@@ -6,8 +6,8 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Proof {
-    /// The name has an IPv6 address that belongs to the app, or in a testbed a loopback address. Also stands for names
-    /// below the cluster's base domain, which need no proof.
+    /// The name has an IPv6 address of the app, shared addresses where those suffice, or in a testbed a loopback address.
+    /// Also stands for names below the cluster's base domain, which need no proof.
     Address,
     /// `_acme-challenge` is delegated to the app. This proof does not allow imported certificates.
     Delegation,

@@ -24,6 +24,7 @@ fn expected_records() -> ExpectedRecords {
         local: false,
         has_name_server: true,
         is_of_cluster: false,
+        accepts_shared_addresses: false,
     }
 }
 

@@ -4,7 +4,7 @@ use ulid::Ulid;
 
 use super::*;
 use crate::domain::due::{after_failure, due};
-use crate::domain::{CertificateProblem, Configured, ExpectedRecords, Reason};
+use crate::domain::{CertificateProblem, Configured, ExpectedRecords, Proof, Reason, Records};
 use crate::id::{AppId, HostName, NetworkName, OrgId};
 use crate::service::{HandlerChain, PublicPort};
 use crate::testing;
@@ -301,5 +301,80 @@ fn cluster_without_a_name_server_advises_no_delegation_and_no_address_that_it_la
             ["_acme-challenge", "AAAA", "203.0.113"].iter().all(|word| !remedy.contains(word)),
             "{remedy}"
         );
+    }
+}
+
+impl Servers {
+    fn add_second_organization(&mut self) {
+        let slug = "other".parse().unwrap();
+        self.apply(Command::CreateOrg { id: crate::OrgId(Ulid(9)), slug, name: String::new() }).unwrap();
+    }
+
+    fn make_tenant(&mut self) {
+        let token = Token {
+            id: crate::TokenId(Ulid(6)),
+            hash: [0; 32],
+            scope: Scope::Org(testing::ORG),
+            read_only: false,
+            name: String::new(),
+            created_ms: 0,
+        };
+        self.apply(Command::CreateToken { token }).unwrap();
+    }
+
+    fn claim_proven(&mut self, app: AppId, name: &str, proof: Proof) {
+        let name = host(name);
+        self.apply(Command::ClaimHostname { app, name, acme: true, proof: Some(proof), from: None }).unwrap();
+    }
+
+    /// Whether the records prove a name for `web`: for anyone, and for the operator.
+    fn proves(&self, name: &str, records: &Records) -> [bool; 2] {
+        let hostname = HostnameEntry { name: host(name), app: WEB, acme: true, created_ms: 0 };
+        [ExpectedRecords::of, ExpectedRecords::for_operator]
+            .map(|expected| expected(&self.facts, &hostname).unwrap().proof(records).is_some())
+    }
+}
+
+fn address_of_a_server() -> Records {
+    Records { addresses: vec![[192, 0, 2, 2].into()], ..Records::default() }
+}
+
+#[test]
+fn shared_address_proves_a_name_except_for_one_tenant_among_several_organizations() {
+    let records = address_of_a_server();
+    let mut servers = Servers::at_level(4);
+    servers.allocate(WEB, AddressKind::SharedV4);
+    let mut of_operator = Servers { facts: servers.facts.clone(), ..servers };
+    of_operator.add_second_organization();
+    assert_eq!(of_operator.proves("example.org", &records), [true, true]);
+
+    servers.make_tenant();
+    assert_eq!(servers.proves("example.org", &records), [true, true]);
+    servers.claim_proven(WEB, "example.org", Proof::Address);
+    servers.add_second_organization();
+    assert_eq!(servers.proves("example.com", &records), [false, true]);
+    assert_eq!(servers.proves("example.org", &records), [true, true], "its certificate is renewed");
+}
+
+#[test]
+fn shared_address_proves_no_name_that_may_be_of_another_app() {
+    let mut servers = Servers::at_level(4);
+    servers.allocate(WEB, AddressKind::SharedV4);
+    servers.claim_proven(DB, "*.example.com", Proof::Text);
+    servers.claim_proven(DB, "example.com", Proof::Address);
+    for name in ["example.com", "www.example.com", "*.example.org"] {
+        assert_eq!(servers.proves(name, &address_of_a_server()), [false, false], "{name}");
+    }
+    for records in [
+        Records { cname: vec!["DB.localhost.".into()], ..address_of_a_server() },
+        Records { ownership: vec![format!("app-{DB}")], ..address_of_a_server() },
+        Records {
+            acme_challenge: Some(format!("example.org.{DB}._acme.localhost")),
+            ..address_of_a_server()
+        },
+        Records { unanswered: Some("TXT: timed out".into()), ..address_of_a_server() },
+        Records { addresses: vec![[192, 0, 2, 2].into(), [198, 51, 100, 1].into()], ..Records::default() },
+    ] {
+        assert_eq!(servers.proves("example.org", &records), [false, false], "{records:?}");
     }
 }
