@@ -31,7 +31,7 @@ pub(crate) enum CertsCommand {
     Ca,
     /// Makes this host's browsers and programs trust the CA of all clusters of `skein up`
     Trust(crate::local_authority::TrustArgs),
-    /// Adds a host name to an app, and orders a certificate for it
+    /// Adds a host name to an app, orders a certificate for it, and prints the DNS records to set
     #[command(visible_alias = "create")]
     Add {
         /// The host name, or a wildcard such as *.example.com
@@ -177,7 +177,15 @@ pub(crate) async fn run(command: CertsCommand, ctx: &Ctx) -> anyhow::Result<()> 
             let body = AcmeCertificate { hostname, vouch: true };
             let detail = client.order_certificate(&app, &body).await?;
             client.barrier().await?;
-            print_detail(&detail, &app, ctx)
+            print_certificates(&detail, ctx)?;
+            if ctx.json || detail.configured {
+                return Ok(());
+            }
+            let hostname = quote_wildcard(&detail.hostname);
+            out::note(&format!("set these DNS records, then run `skein certs check {hostname} -a {app}`:"));
+            records_table(&detail).lines().iter().for_each(|line| out::note(line));
+            warn_without_address(&detail, &app);
+            Ok(())
         }
         CertsCommand::Check { hostname, app } => {
             let app = app.name()?;
@@ -193,11 +201,7 @@ pub(crate) async fn run(command: CertsCommand, ctx: &Ctx) -> anyhow::Result<()> 
         CertsCommand::Setup { hostname, app } => {
             let app = app.name()?;
             let detail = client.certificate(&app, &hostname).await?;
-            if detail.dns_requirements.a.is_empty() && detail.dns_requirements.aaaa.is_empty() {
-                out::note(&format!(
-                    "{app} has no public address yet: run `skein ips allocate-v4 --shared -a {app}`"
-                ));
-            }
+            warn_without_address(&detail, &app);
             if ctx.json { out::json(&detail.dns_requirements) } else { records_table(&detail).print() }
         }
         CertsCommand::List { app } => {
@@ -304,6 +308,12 @@ fn decode(bytes: &[u8]) -> anyhow::Result<String> {
         );
     }
     text::decode(bytes)
+}
+
+fn warn_without_address(detail: &CertificateDetail, app: &AppName) {
+    if detail.dns_requirements.a.is_empty() && detail.dns_requirements.aaaa.is_empty() {
+        out::note(&format!("{app} has no public address yet: run `skein ips allocate-v4 --shared -a {app}`"));
+    }
 }
 
 fn print_warning(detail: &CertificateDetail) {
