@@ -74,7 +74,8 @@ pub(crate) fn print_errors(machines: &[(AppName, MachineJson)]) -> anyhow::Resul
 }
 
 pub(crate) fn table(machines: &[(AppName, MachineJson)]) -> Table {
-    let mut table = Table::new(&["ID", "APP", "GROUP", "REGION", "NODE", "STATE", "CHECKS", "IMAGE"]);
+    let mut table =
+        Table::new(&["ID", "APP", "GROUP", "REGION", "NODE", "STATE", "CHECKS", "IMAGE", "ADDRESS"]);
     for (app, machine) in machines {
         table.row([
             machine.id.to_string(),
@@ -85,6 +86,7 @@ pub(crate) fn table(machines: &[(AppName, MachineJson)]) -> Table {
             state(machine),
             checks(machine),
             short_image(&machine.config.image).to_owned(),
+            machine.private_ip.clone(),
         ]);
     }
     table
