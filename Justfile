@@ -211,8 +211,9 @@ bench *args:
     cargo build --release --locked -p skein -p skein-bench
     target/release/skein-bench "$@"
 
-# Builds the peer that is a library: pingora.
+# Builds wireguard-go, which needs Go, and the proxy with pingora.
 bench-peers:
+    GOBIN="{{ justfile_directory() }}/target/peers" go install golang.zx2c4.com/wireguard@v0.0.0-20261024220952-b3bc704ef0ee
     cargo build --release --locked --manifest-path bench/peers/pingora/Cargo.toml --target-dir target/peers
 
 # Compares the instructions of routing decisions with the parent commit; `--planted` adds a slow-down, to test the comparison.

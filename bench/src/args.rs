@@ -66,6 +66,11 @@ pub(crate) struct Args {
 }
 
 impl Args {
+    /// Whether `--peers` selects a peer.
+    pub(crate) fn has_peer(&self, peer: &str) -> bool {
+        self.peers.as_ref().is_none_or(|names| names.iter().any(|name| name == peer))
+    }
+
     /// The builds of Skein that are measured, each with its name and with options whose `skein` is that build.
     pub(crate) fn builds(&self) -> Vec<(&'static str, Self)> {
         let all = [

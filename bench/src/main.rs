@@ -1,8 +1,8 @@
 //! Benchmarks of the built binary in comparison with other programs, as ratios measured in the same run.
 //!
 //! The measured program has one core for itself. The clients, the app behind the program and this process
-//! share another core. Only the clusters that a row starts with `Cores::All`, and the `wireguard-go` processes of the
-//! row `mesh`, use both. Every answer is checked. A throughput is INVALID unless the program used up its core, and a
+//! share another core. Only the clusters that a row starts with `Cores::All`, and the peers of the rows `mesh`
+//! and `query`, use both. Every answer is checked. A throughput is INVALID unless the program used up its core, and a
 //! program that is not installed is SKIPPED.
 
 mod app;
@@ -14,6 +14,7 @@ mod host;
 mod http;
 mod idle_client;
 mod load;
+mod network;
 mod process;
 mod program;
 mod report;

@@ -17,6 +17,7 @@ pub(crate) use running::{Program, Running, START_TIMEOUT, StartResult, free_port
 
 use crate::Args;
 use crate::args::INSTALLED;
+use crate::network::{BRIDGE, WIREGUARD_GO};
 
 /// Proxies in front of the app, Skein first.
 pub(crate) const ONE_HOP: &[Program] =
@@ -47,7 +48,8 @@ const ALL: &[&[Program]] =
 
 /// Checks a name of `--peers`. `none` selects no peer.
 pub(crate) fn find_peer(name: &str) -> Result<String, String> {
-    let names: BTreeSet<&str> = ALL.iter().copied().flatten().map(|program| program.name).collect();
+    let names: BTreeSet<&str> =
+        ALL.iter().copied().flatten().map(|program| program.name).chain([BRIDGE, WIREGUARD_GO]).collect();
     if name == "none" || names.contains(name) {
         return Ok(name.to_owned());
     }
@@ -64,11 +66,11 @@ pub(crate) async fn start_selected(
     let mut running = Vec::new();
     let mut skipped = Vec::new();
     for program in programs {
-        let builds = match &args.peers {
+        let builds = match program.name {
             // Skein is always measured, because the report compares it with the other programs.
-            _ if program.name == INSTALLED => args.builds(),
-            Some(names) if !names.iter().any(|name| name == program.name) => continue,
-            Some(_) | None => vec![(program.name, args.clone())],
+            INSTALLED => args.builds(),
+            peer if args.has_peer(peer) => vec![(peer, args.clone())],
+            _ => continue,
         };
         for (name, args) in builds {
             match (program.start)(&args, app).with_context(|| format!("start {name}"))? {

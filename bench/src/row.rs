@@ -11,6 +11,7 @@ mod images;
 mod memory;
 mod mesh;
 mod propagation;
+mod query;
 mod throughput;
 mod tls;
 mod up;
@@ -140,6 +141,11 @@ pub(crate) const ROWS: &[Row] = &[
         name: "mesh",
         summary: "bulk between Machines of two nodes, beside wireguard-go",
         measure: |args| one(mesh::bulk(args)),
+    },
+    Row {
+        name: "query",
+        summary: "round trips to Redis on one node and on two, beside a bridge and wireguard-go",
+        measure: |args| Box::pin(query::run(args)),
     },
     Row {
         name: "outside",

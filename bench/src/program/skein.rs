@@ -231,7 +231,7 @@ impl Cluster {
             Cores::Proxy => process::on_cores(&[PROXY_CORE], &cluster.skein.to_string_lossy()),
             Cores::All => process::on_cores(&[PROXY_CORE, LOAD_CORE], &cluster.skein.to_string_lossy()),
         };
-        up.args(["up", "--detach", "--json"]).args(flags);
+        up.args(["up", "--detach", "--json", "--acme-resolver", "127.0.0.1:9"]).args(flags);
         if cores == Cores::Proxy && !flags.contains(&TRACE_SAMPLE) {
             // Earlier versions do not read the variable.
             up.args([TRACE_SAMPLE, "0"]).env("OTEL_SDK_DISABLED", "true");
