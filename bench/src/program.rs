@@ -1,5 +1,6 @@
 //! The measured programs, and how each is started on one core in front of the app.
 
+mod caddy;
 mod haproxy;
 mod knot;
 mod name_server;
@@ -7,6 +8,7 @@ mod nginx;
 mod pingora;
 mod running;
 pub(crate) mod skein;
+mod traefik;
 mod unbound;
 
 use std::collections::BTreeSet;
@@ -22,6 +24,10 @@ use crate::network::{BRIDGE, WIREGUARD_GO};
 /// Proxies in front of the app, Skein first.
 pub(crate) const ONE_HOP: &[Program] =
     &[skein::ONE_HOP, nginx::PROXY, haproxy::PROXY, nginx::FEW_HEADERS, pingora::PROXY];
+/// Further peers of the row `hop`. As the slowest ones, they would set the rate of the row `latency`.
+pub(crate) const GO_PROXIES: &[Program] = &[caddy::PROXY, traefik::PROXY];
+/// Further peers of the row `browser`.
+pub(crate) const GO_PROXIES_WITH_TLS: &[Program] = &[caddy::TLS, traefik::TLS];
 /// A node that sends traces, and one that does not.
 pub(crate) const TRACING: &[Program] = &[skein::TRACED, skein::ONE_HOP];
 /// Proxies whose clients use TLS.
@@ -44,7 +50,7 @@ pub(crate) const ISOLATION: &[Program] = &[skein::MACHINE_WITH_NAMESPACES, skein
 
 /// All programs, as the rows compare them.
 const ALL: &[&[Program]] =
-    &[ONE_HOP, TLS, TWO_HOPS, REPLAYS, CACHED_REPLAYS, DATAGRAMS, DNS, PUBLIC_DNS, ISOLATION];
+    &[ONE_HOP, GO_PROXIES, TLS, TWO_HOPS, REPLAYS, CACHED_REPLAYS, DATAGRAMS, DNS, PUBLIC_DNS, ISOLATION];
 
 /// Checks a name of `--peers`. `none` selects no peer.
 pub(crate) fn find_peer(name: &str) -> Result<String, String> {
@@ -94,6 +100,6 @@ mod tests {
             assert_eq!(find_peer(name), Ok(name.to_owned()));
         }
         let error = find_peer("ngnix").unwrap_err();
-        assert!(error.contains("haproxy, knot, nginx, pingora, unbound"), "{error}");
+        assert!(error.contains("haproxy, knot, nginx, pingora, traefik, unbound"), "{error}");
     }
 }

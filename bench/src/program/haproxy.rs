@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use super::running::{free_port, loopback, missing, version, write_certificate};
 use super::{Program, Running, StartResult};
 use crate::PROXY_CORE;
-use crate::process::{ChildGuard, command_line, on_cores};
+use crate::process::on_cores;
 
 pub(crate) const PROXY: Program = Program { name: "haproxy", start: |_, app| start(app, Mode::Http) };
 pub(crate) const TLS: Program = Program { name: "haproxy", start: |_, app| start(app, Mode::Https) };
@@ -41,11 +41,9 @@ fn start(app: SocketAddr, mode: Mode) -> anyhow::Result<StartResult> {
     )?;
     let mut invocation = on_cores(&[PROXY_CORE], "haproxy");
     invocation.args(["-q", "-db", "-f"]).arg(&config);
-    let command = command_line(&invocation);
-    let process = ChildGuard::start(&mut invocation)?;
-    let pids = vec![process.pid()];
-    let guard = Box::new((process, dir));
-    Ok(StartResult::Running(Running { name: "haproxy".into(), version, command, address, pids, guard }))
+    Ok(StartResult::Running(
+        Running::start("haproxy", version, address, &mut invocation)?.with_directory(dir),
+    ))
 }
 
 const GENERAL: &str = "global

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use super::running::{free_port, loopback, version};
 use super::{Program, Running, StartResult};
-use crate::process::{ChildGuard, command_line, on_cores};
+use crate::process::on_cores;
 use crate::{Args, PROXY_CORE};
 
 pub(crate) const PROXY: Program = Program { name: "pingora", start };
@@ -22,15 +22,5 @@ fn start(_: &Args, app: SocketAddr) -> anyhow::Result<StartResult> {
     let address = loopback(free_port()?);
     let mut invocation = on_cores(&[PROXY_CORE], PROGRAM);
     invocation.args([address.to_string(), app.to_string()]);
-    let command = command_line(&invocation);
-    let process = ChildGuard::start(&mut invocation)?;
-    let pids = vec![process.pid()];
-    Ok(StartResult::Running(Running {
-        name: "pingora".into(),
-        version,
-        command,
-        address,
-        pids,
-        guard: Box::new(process),
-    }))
+    Running::start("pingora", version, address, &mut invocation).map(StartResult::Running)
 }

@@ -10,13 +10,14 @@ use tokio::time::Instant;
 
 use crate::figure::Figure;
 use crate::load::Load;
-use crate::process::Memory;
+use crate::process::{ChildGuard, Memory, command_line};
 use crate::tls::HOST;
 use crate::{Args, process};
 
 /// The timeout until a program answers for the first time.
 pub(crate) const START_TIMEOUT: Duration = Duration::from_secs(20);
 
+#[derive(Clone, Copy)]
 pub(crate) struct Program {
     pub(crate) name: &'static str,
     /// Starts the program in front of the app at the given address.
@@ -42,6 +43,25 @@ pub(crate) struct Running {
 }
 
 impl Running {
+    /// Starts a program that is one process.
+    pub(super) fn start(
+        name: &str,
+        version: String,
+        address: SocketAddr,
+        command: &mut Command,
+    ) -> anyhow::Result<Self> {
+        let process = ChildGuard::start(command)?;
+        let pids = vec![process.pid()];
+        Ok(Self {
+            name: name.to_owned(),
+            version,
+            command: command_line(command),
+            address,
+            pids,
+            guard: Box::new(process),
+        })
+    }
+
     /// Returns the processor time that the program has used.
     pub(crate) fn cpu_time(&self) -> anyhow::Result<Duration> {
         self.pids.iter().map(|pid| process::cpu_time(*pid)).sum()

@@ -15,7 +15,7 @@ const PER_SECOND: &str = "requests/s";
 
 /// One hop: client, proxy, app.
 pub(super) async fn hop(args: &Args) -> anyhow::Result<Report> {
-    Ok(saturate(args, "one hop", ONE_HOP)
+    Ok(saturate(args, "one hop", &[ONE_HOP, program::GO_PROXIES].concat())
         .await?
         .with_wanted_ratio("nginx", 1.0)
         .with_wanted_ratio("haproxy", 1.0)

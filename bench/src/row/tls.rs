@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use crate::Args;
 use crate::app::App;
 use crate::args::PACKAGED;
-use crate::program::{Running, START_TIMEOUT, TLS, start_selected};
+use crate::program::{GO_PROXIES_WITH_TLS, Program, Running, START_TIMEOUT, TLS, start_selected};
 use crate::report::{Better, Report};
 use crate::rounds::rounds;
 use crate::tls::{Clients, HOST};
@@ -46,19 +46,19 @@ pub(super) async fn resumed(args: &Args) -> anyhow::Result<Report> {
 
 async fn handshakes(args: &Args, title: &'static str, kind: HandshakeKind) -> anyhow::Result<Report> {
     let work = async |clients: Clients, time| Ok(clients.handshakes(kind, time).await? as f64);
-    measure(args, title, "handshakes per core and second", args.connections, work).await
+    measure(args, TLS, title, "handshakes per core and second", args.connections, work).await
 }
 
 /// Transfers bodies of 1 MiB.
 pub(super) async fn bulk(args: &Args) -> anyhow::Result<Report> {
     let work = async |clients: Clients, time| Ok(clients.bulk(time).await? as f64 / 1e6);
-    measure(args, "bulk inside TLS", "MB per core and second", STREAMS, work).await
+    measure(args, TLS, "bulk inside TLS", "MB per core and second", STREAMS, work).await
 }
 
 /// A new connection for each request.
 pub(super) async fn requests(args: &Args) -> anyhow::Result<Report> {
     let work = async |clients: Clients, time| Ok(clients.requests(time).await? as f64);
-    measure(args, "a TLS connection for each request", REQUESTS, args.connections, work).await
+    measure(args, TLS, "a TLS connection for each request", REQUESTS, args.connections, work).await
 }
 
 /// Requests over HTTP/2 by `h2load`, four at a time on each connection.
@@ -82,21 +82,28 @@ pub(super) async fn browser(args: &Args) -> anyhow::Result<Report> {
             .0
             .parse::<f64>()?)
     };
-    let report =
-        measure(args, "HTTP/2 with a browser's headers", REQUESTS, args.connections.div_ceil(4), work)
-            .await?;
+    let report = measure(
+        args,
+        &[TLS, GO_PROXIES_WITH_TLS].concat(),
+        "HTTP/2 with a browser's headers",
+        REQUESTS,
+        args.connections.div_ceil(4),
+        work,
+    )
+    .await?;
     Ok(report.with_wanted_ratio("haproxy", 0.85).with_wanted_ratio_of(PACKAGED, "haproxy", 1.1))
 }
 
 async fn measure(
     args: &Args,
+    programs: &[Program],
     title: &'static str,
     unit: &'static str,
     count: usize,
     work: impl AsyncFn(Clients, Duration) -> anyhow::Result<f64>,
 ) -> anyhow::Result<Report> {
     let app = App::start().await?;
-    let (programs, skipped) = start_selected(TLS, args, app.address).await?;
+    let (programs, skipped) = start_selected(programs, args, app.address).await?;
     for program in &programs {
         ready(program).await?;
     }
