@@ -18,9 +18,10 @@ use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
 use crate::{BoxFuture, packet_batch};
+pub use skein_tun::offload::TcpFrame;
 use skein_tun::{self as tun, offload};
 
-/// The number of packets after which the task that reads an interface yields to others.
+/// The number of packets or whole frames after which the task that reads an interface yields to others.
 const BURST: usize = 64;
 
 /// A Machine of this node, with everything by which network policies select it.
@@ -48,6 +49,9 @@ pub trait Router: fmt::Debug + Send + Sync {
     /// Routes a packet that came from an interface. The task that reads the interface calls this
     /// method, so it must not block.
     fn route(&self, from: &Interface, packet: &[u8]);
+
+    /// Routes all packets of a frame at once, or returns `false` and gets them one by one.
+    fn route_frame(&self, from: &Interface, frame: TcpFrame<'_>) -> bool;
 
     /// Begins to reset a TCP connection of a Machine if it ended at an earlier process of this node, and returns
     /// whether it did. The packets for that can be lost, so the caller repeats this while the connection exists.
@@ -112,6 +116,13 @@ impl Interface {
             let mut count = 0;
             while count < BURST {
                 let length = self.device.get_ref().read(buffer)?;
+                if self.has_offloads
+                    && let Some(frame) = TcpFrame::parse(&buffer[..length])
+                    && router.route_frame(self, frame)
+                {
+                    count += 1;
+                    continue;
+                }
                 let mut route = |packet: &[u8]| {
                     count += 1;
                     router.route(self, packet);
@@ -125,6 +136,19 @@ impl Interface {
             }
             Ok(())
         })
+    }
+
+    pub fn has_offloads(&self) -> bool {
+        self.has_offloads
+    }
+
+    /// Writes a frame to an interface that [has offloads](Self::has_offloads), without waiting.
+    ///
+    /// # Errors
+    /// As [`Self::deliver`].
+    pub fn deliver_frame(&self, frame: TcpFrame<'_>) -> io::Result<()> {
+        packet_batch::flush_segments();
+        self.device.get_ref().write(frame.bytes()).map(drop)
     }
 
     /// Writes a packet to the Machine's interface without waiting.
@@ -154,6 +178,10 @@ impl Router for DropRouter {
     fn attach(&self, _: &Arc<Interface>) {}
 
     fn route(&self, _: &Interface, _: &[u8]) {}
+
+    fn route_frame(&self, _: &Interface, _: TcpFrame<'_>) -> bool {
+        true
+    }
 
     fn reset_if_stale(&self, _: &Interface, _: FlowAddresses) -> bool {
         false

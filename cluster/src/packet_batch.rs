@@ -111,6 +111,11 @@ pub(crate) fn send(
     })
 }
 
+/// Writes the segments that wait, so that no later packet overtakes them.
+pub(crate) fn flush_segments() {
+    BATCH.with_borrow_mut(Batch::write_segments);
+}
+
 /// Writes a packet to an interface that has offloads.
 pub(crate) fn write(device: &Arc<AsyncFd<File>>, packet: &[u8]) -> io::Result<()> {
     BATCH.with_borrow_mut(|batch| {

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use skein_cluster::BoxFuture;
-use skein_cluster::interface::{Interface, NetworkMember, Router};
+use skein_cluster::interface::{Interface, NetworkMember, Router, TcpFrame};
 use skein_cluster::metrics::Families;
 use skein_model::facts::Facts;
 use skein_model::policy::{Direction, NetworkPolicy, PacketFilter, Rule, RuleRef, Selector};
@@ -104,6 +104,10 @@ impl Router for FilteringRouter {
 
     fn route(&self, from: &Interface, packet: &[u8]) {
         self.router.route(from, packet);
+    }
+
+    fn route_frame(&self, from: &Interface, frame: TcpFrame<'_>) -> bool {
+        self.router.route_frame(from, frame)
     }
 
     fn reset_if_stale(&self, interface: &Interface, connection: FlowAddresses) -> bool {

@@ -80,6 +80,10 @@ impl Delivery {
         interfaces.iter().filter_map(|(machine, interface)| Some((*machine, interface.upgrade()?))).collect()
     }
 
+    pub(crate) fn interface(&self, machine: PrivateAddress) -> Option<Arc<Interface>> {
+        self.interfaces.load().get(&machine)?.upgrade()
+    }
+
     /// Whether a Machine has an interface at this node.
     pub(crate) fn is_attached(&self, machine: PrivateAddress) -> bool {
         self.interfaces.load().get(&machine).is_some_and(|interface| interface.strong_count() > 0)
@@ -93,8 +97,8 @@ impl Delivery {
         if to.node != self.here {
             return self.send(to.node, bytes);
         }
-        match self.interfaces.load().get(&to).and_then(Weak::upgrade) {
-            Some(interface) => write(&interface, bytes),
+        match self.interface(to) {
+            Some(interface) => outcome_of_write(&interface, interface.deliver(bytes)),
             None => Outcome::Absent,
         }
     }
@@ -212,10 +216,9 @@ impl Delivery {
     }
 }
 
-/// Writes a packet to an interface. It is dropped if the Machine does not read fast enough, as on any full
-/// link.
-fn write(interface: &Interface, bytes: &[u8]) -> Outcome {
-    match interface.deliver(bytes) {
+/// A packet is dropped if the Machine does not read fast enough, as on any full link.
+pub(crate) fn outcome_of_write(interface: &Interface, result: io::Result<()>) -> Outcome {
+    match result {
         Ok(()) => Outcome::Delivered,
         // The kernel may also lack memory for a single packet. Both pass, so connections stay open.
         Err(error) if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::OutOfMemory) => {
@@ -258,7 +261,8 @@ mod tests {
         let address = Ipv6Addr::LOCALHOST;
         let interface =
             Interface::new(id, NetworkId(1), address, device.into(), Box::new(NoConnections)).unwrap();
-        let mut outcomes = std::iter::repeat_with(|| write(&interface, &[0; 40]));
+        let mut outcomes =
+            std::iter::repeat_with(|| outcome_of_write(&interface, interface.deliver(&[0; 40])));
         assert_eq!(outcomes.find(|outcome| *outcome != Outcome::Delivered), Some(Outcome::Full));
         drop(machine);
         assert_eq!(outcomes.next(), Some(Outcome::Absent));

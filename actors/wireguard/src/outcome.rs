@@ -78,7 +78,11 @@ pub(crate) struct OutcomeCounters([AtomicU64; NAMES.len()]);
 
 impl OutcomeCounters {
     pub(crate) fn add(&self, outcome: Outcome) {
-        self.0[outcome as usize].fetch_add(1, Ordering::Relaxed);
+        self.add_many(outcome, 1);
+    }
+
+    pub(crate) fn add_many(&self, outcome: Outcome, count: usize) {
+        self.0[outcome as usize].fetch_add(count as u64, Ordering::Relaxed);
     }
 
     /// Each outcome with its name.

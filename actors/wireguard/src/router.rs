@@ -11,7 +11,7 @@ use std::{fmt, io};
 
 use ractor::ActorRef;
 use skein_clock as clock;
-use skein_cluster::interface::Interface;
+use skein_cluster::interface::{Interface, TcpFrame};
 use skein_cluster::metrics::Families;
 use skein_model::app_faults::AppFault;
 use skein_model::event::{Dependency, Period};
@@ -365,6 +365,14 @@ impl PacketRouter {
                 self.0.route_client_packet(machine, packet)
             });
         }
+    }
+
+    /// Passes a frame to another Machine of this node without splitting it. Returns `false` for any other destination,
+    /// and during faults, which act on single packets.
+    pub fn route_frame(&self, from: &Interface, frame: TcpFrame<'_>) -> bool {
+        let Some(outcome) = self.0.route_local_frame(from.address, frame) else { return false };
+        self.0.outcomes.add_many(outcome, frame.segments);
+        true
     }
 
     /// Begins to reset a TCP connection of a Machine if it ended at an earlier process of this node, and returns whether

@@ -126,6 +126,49 @@ fn segment(layout: Layout, packet: &mut [u8], size: usize, take: &mut dyn FnMut(
     }
 }
 
+/// A frame with data or an acknowledgement of an open TCP connection over IPv6, which another interface can take as it is.
+#[derive(Debug, Clone, Copy)]
+pub struct TcpFrame<'a> {
+    frame: &'a [u8],
+    /// The number of packets that [`split`] would make of it.
+    pub segments: usize,
+    /// The length of the longest of these packets.
+    pub longest: usize,
+}
+
+impl<'a> TcpFrame<'a> {
+    /// Returns `None` for any other frame, and if the header does not fit the packet.
+    pub fn parse(frame: &'a [u8]) -> Option<Self> {
+        let (header, packet) = frame.split_first_chunk::<HEADER>()?;
+        let number = |at: usize| usize::from(u16::from_ne_bytes([header[at], header[at + 1]]));
+        let [0x60..=0x6f, _, _, _, _, _, TCP, ..] = packet else { return None };
+        let tcp = packet.get(IPV6_HEADER..IPV6_HEADER + TCP_HEADER)?;
+        let headers = IPV6_HEADER + usize::from(tcp[12] >> 4) * 4;
+        let payload = packet.len().checked_sub(headers)?;
+        let (segments, size) = match (header[1], number(4)) {
+            (NO_SEGMENTS, _) => (1, payload),
+            (TCP_V6, size @ 1..) if size < payload => (payload.div_ceil(size), size),
+            _ => return None,
+        };
+        // The receiving kernel may write the checksum where the header says, which must not be an address or a port.
+        let is_plain = (header[0], number(6), number(8)) == (NEEDS_CHECKSUM, IPV6_HEADER, CHECKSUM)
+            && number(2) <= packet.len()
+            && headers >= IPV6_HEADER + TCP_HEADER
+            && tcp[FLAGS] & !PSH == ACK;
+        is_plain.then_some(Self { frame, segments, longest: headers + size })
+    }
+
+    /// The header and the packet.
+    pub fn bytes(self) -> &'a [u8] {
+        self.frame
+    }
+
+    /// The packet, whose checksum is incomplete.
+    pub fn packet(self) -> &'a [u8] {
+        &self.frame[HEADER..]
+    }
+}
+
 /// Consecutive segments of one TCP connection, as one packet.
 #[derive(Debug, Default)]
 pub struct Joined {

@@ -51,13 +51,21 @@ pub fn echo(bytes: &[u8]) -> Option<Vec<u8>> {
 
 /// The TCP reset for a segment of an unknown or unwanted connection (RFC 9293 section 3.5.2).
 pub fn reset(bytes: &[u8]) -> Option<Vec<u8>> {
+    reset_if_valid(bytes, &ChecksumCapabilities::default())
+}
+
+/// As [`reset`], for a packet whose checksum the kernel has left incomplete.
+pub(crate) fn reset_offloaded(bytes: &[u8]) -> Option<Vec<u8>> {
+    reset_if_valid(bytes, &ChecksumCapabilities::ignored())
+}
+
+fn reset_if_valid(bytes: &[u8], checks: &ChecksumCapabilities) -> Option<Vec<u8>> {
     let (from, to, protocol, payload) = parse_ip(bytes)?;
     if protocol != IpProtocol::Tcp {
         return None;
     }
-    let checks = ChecksumCapabilities::default();
     let packet = TcpPacket::new_checked(payload).ok()?;
-    let segment = TcpRepr::parse(&packet, &from.into(), &to.into(), &checks).ok()?;
+    let segment = TcpRepr::parse(&packet, &from.into(), &to.into(), checks).ok()?;
     if segment.control == TcpControl::Rst {
         return None;
     }

@@ -4,12 +4,13 @@ use std::net::{IpAddr, Ipv6Addr};
 use std::sync::PoisonError;
 
 use skein_clock as clock;
+use skein_cluster::interface::TcpFrame;
 use skein_model::policy::Transport;
 use skein_model::sixpn::PrivateAddress;
 use skein_model::{NodeNumber, sixpn};
 
 use super::{DNS_PORT, Inner};
-use crate::delivery::Delivery;
+use crate::delivery::{Delivery, outcome_of_write};
 use crate::endpoints::TunnelRemote;
 use crate::flow_table::{FlowDelivery, Protocol};
 use crate::outcome::Outcome;
@@ -141,6 +142,24 @@ impl Inner {
             PacketAction::Outside(_) => self.answer(from, reply::no_route(bytes), Outcome::Unreachable),
             PacketAction::Drop(why) => why.into(),
         }
+    }
+
+    /// Routes a frame between two interfaces of this node. Its packets have the same addresses, ports and kind, so one
+    /// decision holds for all. Returns `None`, and has no effect, if they have to be routed one by one.
+    pub(super) fn route_local_frame(&self, sender: Ipv6Addr, frame: TcpFrame<'_>) -> Option<Outcome> {
+        let bytes = frame.packet();
+        let PacketAction::Here { from, to } = packet::route(bytes, Origin::Own(sender), self.delivery.here)
+        else {
+            return None;
+        };
+        let interface = self.delivery.interface(to)?;
+        if self.faults.is_active() || frame.longest > sixpn::MTU as usize || !interface.has_offloads() {
+            return None;
+        }
+        if !self.policies.permits_sent(from, to, bytes) || !self.policies.permits_received(to, from, bytes) {
+            return Some(self.answer(from, reply::reset_offloaded(bytes), Outcome::Denied));
+        }
+        Some(self.answer_if_absent(from, bytes, outcome_of_write(&interface, interface.deliver_frame(frame))))
     }
 
     /// Whether the policies of a Machine permit a packet that it sends. They do not apply to DNS and to the

@@ -101,3 +101,37 @@ fn checksum_of_a_single_packet_is_completed() {
     let numbers = [0, 0, IPV6_HEADER as u16, CHECKSUM as u16].map(u16::to_ne_bytes);
     assert_eq!(split_all([&[NEEDS_CHECKSUM, NO_SEGMENTS], numbers.as_flattened(), &begun].concat()), [whole]);
 }
+
+fn frame(kind: u8, size: u16, packet: &[u8]) -> Vec<u8> {
+    let numbers = [60, size, IPV6_HEADER as u16, CHECKSUM as u16].map(u16::to_ne_bytes);
+    [&[NEEDS_CHECKSUM, kind], numbers.as_flattened(), packet].concat()
+}
+
+#[test]
+fn whole_frame_knows_the_packets_that_it_stands_for() {
+    for (kind, length) in [(NO_SEGMENTS, 0), (NO_SEGMENTS, 2_000), (TCP_V6, 3_000), (TCP_V6, 3_001)] {
+        let frame = frame(kind, 1_000, &packet(false, 1, 0, TcpControl::Psh, &vec![1; length]));
+        let TcpFrame { segments, longest, .. } = TcpFrame::parse(&frame).unwrap();
+        let packets = split_all(frame);
+        assert_eq!((segments, longest), (packets.len(), packets[0].len()));
+    }
+}
+
+#[test]
+fn only_plain_frames_of_open_connections_stay_whole() {
+    let data = |is_ipv4, control| packet(is_ipv4, 1, 0, control, &[1; 300]);
+    let plain = frame(TCP_V6, 100, &data(false, TcpControl::None));
+    assert!(TcpFrame::parse(&plain).is_some());
+    for control in [TcpControl::Syn, TcpControl::Fin, TcpControl::Rst] {
+        assert!(TcpFrame::parse(&frame(TCP_V6, 100, &data(false, control))).is_none(), "{control:?}");
+    }
+    assert!(TcpFrame::parse(&frame(TCP_V4, 100, &data(true, TcpControl::None))).is_none());
+    assert!(TcpFrame::parse(&frame(TCP_V6, 0, &data(false, TcpControl::None))).is_none());
+    // The header's flags, kind, length and two offsets; the protocol; the length of TCP's header.
+    for at in [0, 1, 3, 6, 8, HEADER + 6, HEADER + IPV6_HEADER + 12] {
+        let mut changed = plain.clone();
+        changed[at] = 8;
+        assert!(TcpFrame::parse(&changed).is_none(), "{at}");
+    }
+    assert!((0..HEADER + 60).all(|length| TcpFrame::parse(&plain[..length]).is_none()));
+}
