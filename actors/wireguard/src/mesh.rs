@@ -275,6 +275,10 @@ impl Mesh {
 
     /// The sender that a datagram claims; `None` if it names none.
     fn sender(&self, from: SocketAddr, datagram: &[u8]) -> Option<TunnelRemote> {
+        // The limiter only concerns handshakes.
+        if let Ok(Packet::PacketData(data)) = Tunn::parse_incoming_packet(datagram) {
+            return Some(TunnelRemote::of_index(data.receiver_idx >> 8));
+        }
         let mut cookie = [0; MAX_DATAGRAM];
         let packet = match self.limiter.verify_packet(Some(from.ip()), datagram, &mut cookie) {
             Ok(packet) => packet,
