@@ -157,3 +157,45 @@ fn network_policy_applies_at_once_and_spares_the_proxy() {
         if output == "reached\n" { Ok(()) } else { Err(output) }
     });
 }
+
+/// Between Machines of one node, the packets of an open connection take a shorter way than its first one.
+#[test]
+fn network_policy_of_either_side_ends_an_open_connection_within_a_node() {
+    require!(root);
+    let cluster = Cluster::up(&["--regions", "iad", "--isolation", "netns"]);
+    let session = "import http.client, os, time
+c = http.client.HTTPConnection('hello.internal', 8080, timeout=20)
+c.request('GET', '/'); c.getresponse().read(); open('/dev/shm/first', 'w').close()
+while not os.path.exists('/dev/shm/second'): time.sleep(0.05)
+try: c.request('GET', '/', headers={'padding': 'x' * 5000}); print(c.getresponse().status)
+except OSError as error: print(type(error).__name__)";
+    for (client, app, direction) in [("first", "first", "egress"), ("second", "hello", "ingress")] {
+        cluster.skein(&["apps", "create", client]).expect_success();
+        cluster
+            .skein(&["machines", "run", "-a", client, "--region", "iad", "--", "sleep", "600"])
+            .expect_success();
+        let machine = cluster.machines_in(client, "iad").remove(0);
+        let until = |script: &str| {
+            eventually(script, TIMEOUT, || {
+                let output = run_in_machine(&cluster, &machine, &format!("{script} && echo yes"));
+                if output == "yes\n" { Ok(()) } else { Err(output) }
+            });
+        };
+        let request = "curl -s -m 5 -o /dev/null http://hello.internal:8080/";
+        until(request);
+        std::thread::scope(|scope| {
+            let exec = || cluster.skein(&["machines", "exec", &machine, "--", "python3", "-c", session]);
+            let running = scope.spawn(exec);
+            until("test -e /dev/shm/first");
+            let rule = json!({"action": "allow", "direction": direction, "ports": [{"protocol": "tcp", "port": 443}]});
+            let policy = json!({"name": "tls", "selector": {"all": true}, "rules": [rule]});
+            let created = cluster
+                .api("POST", &format!("/v1/apps/{app}/network_policies"))
+                .body(policy.to_string())
+                .reply();
+            assert_eq!(created.status, 201, "{}", created.text());
+            until(&format!("! {request} && touch /dev/shm/second"));
+            assert_eq!(running.join().unwrap().expect_success(), "ConnectionResetError\n", "{direction}");
+        });
+    }
+}
