@@ -149,3 +149,31 @@ fn app_orders_its_certificate_once_until_a_wildcard_is_imported() {
     world.run("skein certs remove '*.apps.example.net'");
     world.laptop.until(&get("blog", "ca"));
 }
+
+#[test]
+fn address_records_suffice_except_for_a_tenant_beside_others_and_a_name_of_another_app() {
+    require!(root);
+    require!("sshd", "ssh", "sudo", "pebble", "openssl", "busybox", "jq");
+    let world = World::new();
+    let _server = world.server(10);
+    world.start_authority();
+    init(&world, "");
+    for host in ["example.org", "example.com", &format!("shop.{BASE_DOMAIN}")] {
+        world.set_dns(host, &["10.66.0.10"]);
+    }
+    world.run("skein deploy; skein machines list | grep $(skein machines list -a shop --json | jq -er '.[0].private_ip')");
+    let token = world.laptop.sh("skein tokens create org").expect_success();
+    let as_tenant = |command: &str| {
+        let login = format!("SKEIN_API_URL=http://127.0.0.1:4280 SKEIN_API_TOKEN={}", token.trim());
+        format!("ssh root@10.66.0.10 {login} skein {command} -a shop")
+    };
+    world.prints(&as_tenant("certs add example.org"), &["set these DNS records", "10.66.0.10"]);
+    world.laptop.until("curl -sSf --cacert /root/ca.pem https://example.org/");
+
+    world.run("skein orgs create other; skein apps create blog; skein ips allocate-v4 --shared -a blog");
+    world.refused("skein certs add example.org -a blog", &["belongs to another app"]);
+    world.run(&as_tenant("certs add example.com"));
+    world.prints(&as_tenant("certs check example.com"), &["ownership_missing"]);
+    world.run("skein certs add example.com; skein certs check example.com");
+    world.laptop.until("curl -sSf --cacert /root/ca.pem https://example.com/");
+}
