@@ -5,7 +5,7 @@ set positional-arguments := true
 # In a static binary, the crate getrandom does not find the C library's function by itself. It would wait for /dev/random
 # instead, which can take minutes in a virtual machine without a source of entropy.
 static := '-Ctarget-feature=+crt-static --cfg=getrandom_backend="linux_getrandom"'
-servers := "images:: limits:: lost_server:: https_proxy:: releases::server_ server_network:: public_ports:: restored_cluster_store:: revocation:: anycast:: first_year:: full_disk:: geo_dns:: laptop:: network:: package:: ports:: wildcard:: refusals:: removal:: replacement:: restarts:: telemetry::running_ upgrades::"
+servers := "images:: limits:: lost_server:: https_proxy:: releases::server_ server_network:: public_ports:: restored_cluster_store:: revocation:: anycast:: first_year:: full_disk:: geo_dns:: laptop:: network:: package:: ports:: wildcard:: refusals:: released:: removal:: replacement:: restarts:: telemetry::running_ upgrades::"
 
 # Each of these takes minutes, most of them with the host to itself.
 slow_rigs := "upgrades:: replacement:: replicas:: dependencies::node_with_redis dependencies::python_with_postgres"
@@ -60,7 +60,7 @@ ci-suites:
     suite() { cargo test --workspace --locked --no-fail-fast "$@" || status=$?; }
     suite
     suite --test sim --test acceptance -- $(printf -- '--skip %s ' {{ slow_rigs }})
-    suite --test servers -- first_year:: anycast:: full_disk:: geo_dns:: laptop:: ports:: removal:: telemetry:: wildcard::
+    suite --test servers -- first_year:: anycast:: full_disk:: geo_dns:: laptop:: ports:: released:: removal:: telemetry:: wildcard::
     exit "$status"
 
 # The slow checks that CI leaves out: the fuzz targets compile, all planted bugs are found, and the slow rigs and the soak tests pass.

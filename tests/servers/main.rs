@@ -15,6 +15,7 @@ mod network;
 mod package;
 mod ports;
 mod refusals;
+mod released;
 mod removal;
 mod replacement;
 mod telemetry;

@@ -1,0 +1,89 @@
+//! Opens what version 0.4.0 has left on a server, in its backups, and in a stopped testbed.
+
+use std::fs;
+
+use crate::support::rig::{BASE_DOMAIN, Host, Rig};
+
+/// The operator's files of the archive `servers`.
+const LAPTOP: &str = "/home/laptop/root";
+
+fn unpack(host: &Host, kind: &str, directory: &str) {
+    let archive = format!("{}/tests/released/{kind}/level-4.tar.gz", env!("CARGO_MANIFEST_DIR"));
+    host.write("/tmp/archive", fs::read(archive).unwrap());
+    host.sh(&format!("tar --numeric-owner -xzf /tmp/archive -C {directory}")).expect_success();
+}
+
+/// Starts a server with these directories of the archive.
+fn start_server(rig: &Rig, directories: &[&str]) -> Host {
+    let server = rig.host("iad", 10);
+    unpack(&server, "servers", "/home");
+    for directory in directories {
+        server.sh(&format!("mv /home/server{directory} {directory}")).expect_success();
+    }
+    server.configure(&format!("bootstrap = true\nbase_domain = {BASE_DOMAIN:?}"), "");
+    server.start_node();
+    server.write(
+        "/root/profile",
+        "SKEIN_API_URL=http://127.0.0.1:4280\nSKEIN_API_TOKEN=$(cat /var/lib/skein/operator.token)",
+    );
+    server
+}
+
+fn expect_apps(server: &Host) {
+    server.expect_page(server, "shop", "/", "v2 iad");
+    server.until("skein machines list -a notes | grep started");
+    server.until("grep -qz '=kept-secret$' /proc/$(pgrep -x note)/environ");
+    let with_token = |name: &str, app: &str| {
+        server.sh(&format!("SKEIN_API_TOKEN=$(cat {LAPTOP}/{name}.token) skein machines list -a {app}"))
+    };
+    with_token("notes", "notes").expect_success();
+    assert!(!with_token("notes", "shop").status.success());
+    server.sh("skein releases rollback -a shop").expect_success();
+    server.expect_page(server, "shop", "/", "v1 iad");
+}
+
+#[test]
+fn server_keeps_its_apps_and_continues_its_backups() {
+    require!(root);
+    require!("python3");
+    let rig = Rig::new();
+    let server = start_server(&rig, &["/var/lib/skein", "/var/backups"]);
+    server.until("curl -s 127.0.0.1:4280/metrics | grep '^skein_cluster_format_level.* 5$'");
+    expect_apps(&server);
+    server.sh("skein logs -a notes | grep '^2026-12-31T00:34.*kept-log'").expect_success();
+    let key = format!("--key {LAPTOP}/.config/skein/*.key");
+    // No Machine has the restored volume, so the file in it is that of the backup.
+    let volume = "vol_01mb4rasdk56e6tmx5nv2wk703";
+    server.sh(&format!("skein backup restore 20261231T003502937 --volume {volume} {key}")).expect_success();
+    let notes = server.sh("head -qn 1 /var/lib/skein/volumes/*/note").expect_success();
+    assert_eq!(notes, "kept-file\nkept-file\n");
+    // The daily backup is overdue, and may still be running.
+    server.until("skein backup create");
+    server.sh(&format!("skein backup verify {key}")).expect_success();
+}
+
+#[test]
+fn backup_is_restored_into_a_new_cluster() {
+    require!(root);
+    require!("python3");
+    let rig = Rig::new();
+    let server = start_server(&rig, &["/var/backups"]);
+    server
+        .sh(&format!("skein backup restore --from /var/backups/skein --key {LAPTOP}/.config/skein/*.key"))
+        .expect_success();
+    expect_apps(&server);
+}
+
+#[test]
+fn stopped_testbed_resumes_with_its_secret_and_volume() {
+    require!(root);
+    require!("python3");
+    let rig = Rig::new();
+    let laptop = rig.host("laptop", 100);
+    unpack(&laptop, "testbeds", "/");
+    laptop.sh("cd /srv; skein up --detach").expect_success();
+    let expect_page = || laptop.until("skein curl -a shop --from iad / | grep -x 'kept-file kept-secret'");
+    expect_page();
+    laptop.sh("cd /srv; skein deploy -e VERSION=2").expect_success();
+    expect_page();
+}
