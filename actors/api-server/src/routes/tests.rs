@@ -1,5 +1,6 @@
 //! Calls every route as every kind of caller, on a node that the test starts.
 
+use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -399,4 +400,22 @@ async fn responses_match_the_table(node: &mut TestNode) {
         "actors/api-server/src/routes/callers.txt differs in {different:#?}\nIf the change is intended, replace the rows with:\n{}",
         actual.join("\n")
     );
+}
+
+#[test]
+fn manual_lists_each_route_with_its_callers() {
+    let page = include_str!("../../../../docs/reference/routes.md");
+    let mut listed = BTreeSet::new();
+    for row in page.lines().filter(|line| line.starts_with("| `/")) {
+        let cells = Vec::from_iter(row.split('|').map(|cell| cell.trim_matches([' ', '`'])));
+        for (methods, caller) in cells[2].split("; ").map(|group| group.split_once(": ").unwrap()) {
+            listed.extend(
+                methods.split(", ").map(|method| (format!("{method} {}", cells[1]), caller.to_lowercase())),
+            );
+        }
+    }
+    let served = BTreeSet::from_iter(
+        all().iter().map(|route| (route.to_string(), format!("{:?}", route.rule.access).to_lowercase())),
+    );
+    assert!(listed == served, "not listed: {:?}; not served: {:?}", &served - &listed, &listed - &served);
 }
