@@ -6,6 +6,8 @@ use crate::support::rig::{BASE_DOMAIN, Host, Rig};
 
 /// The operator's files of the archive `servers`.
 const LAPTOP: &str = "/home/laptop/root";
+const PROFILE: &str =
+    "SKEIN_API_URL=http://127.0.0.1:4280\nSKEIN_API_TOKEN=$(cat /var/lib/skein/operator.token)";
 
 fn unpack(host: &Host, kind: &str, directory: &str) {
     let archive = format!("{}/tests/released/{kind}/level-4.tar.gz", env!("CARGO_MANIFEST_DIR"));
@@ -22,11 +24,12 @@ fn start_server(rig: &Rig, directories: &[&str]) -> Host {
     }
     server.configure(&format!("bootstrap = true\nbase_domain = {BASE_DOMAIN:?}"), "");
     server.start_node();
-    server.write(
-        "/root/profile",
-        "SKEIN_API_URL=http://127.0.0.1:4280\nSKEIN_API_TOKEN=$(cat /var/lib/skein/operator.token)",
-    );
+    server.write("/root/profile", PROFILE);
     server
+}
+
+fn await_level(server: &Host, level: u32) {
+    server.until(&format!("curl -s 127.0.0.1:4280/metrics | grep '^skein_cluster_format_level.* {level}$'"));
 }
 
 fn expect_apps(server: &Host) {
@@ -48,7 +51,7 @@ fn server_keeps_its_apps_and_continues_its_backups() {
     require!("python3");
     let rig = Rig::new();
     let server = start_server(&rig, &["/var/lib/skein", "/var/backups"]);
-    server.until("curl -s 127.0.0.1:4280/metrics | grep '^skein_cluster_format_level.* 5$'");
+    await_level(&server, skein_model::facts::NEWEST_LEVEL);
     expect_apps(&server);
     server.sh("skein logs -a notes | grep '^2026-12-31T00:34.*kept-log'").expect_success();
     let key = format!("--key {LAPTOP}/.config/skein/*.key");
@@ -86,4 +89,32 @@ fn stopped_testbed_resumes_with_its_secret_and_volume() {
     expect_page();
     laptop.sh("cd /srv; skein deploy -e VERSION=2").expect_success();
     expect_page();
+}
+
+/// The testbed's second node never starts, which keeps the cluster at its format level.
+#[test]
+fn cluster_at_the_earlier_level_moves_a_volume_to_a_fresh_node() {
+    require!(root);
+    let rig = Rig::new();
+    let first = rig.host("iad", 10);
+    unpack(&first, "testbeds", "/home");
+    first.sh("mv /home/root/.local/state/skein/default/nodes/iad-1 /var/lib/skein").expect_success();
+    first.configure("", "");
+    first.start_node();
+    first.write("/root/profile", PROFILE);
+    let [from, to] = [("nrt", 20), ("syd", 30)].map(|(region, number)| {
+        let server = rig.host(region, number);
+        server.join(&first.until("skein node token"), "");
+        server
+    });
+    first.write(
+        "/srv/fly.toml",
+        "app = 'notes'\nbuild.image = 'skein/hello'\nmounts = { source = 'data', destination = '/data' }",
+    );
+    first.sh("cd /srv; skein deploy --regions nrt").expect_success();
+    from.sh("cd /var/lib/skein/volumes/vol_*; echo 42 > note").expect_success();
+
+    first.sh("skein node remove nrt-1 --move-volumes --to syd-1 --yes").expect_success();
+    assert_eq!(to.sh("cat /var/lib/skein/volumes/vol_*/note").expect_success(), "42\n");
+    await_level(&first, 4);
 }

@@ -102,6 +102,7 @@ impl Backups {
 
     pub(crate) async fn fetch_ahead(&self, transfer: Transfer) -> Result<(), BackupError> {
         let node = self.volume(&transfer.original)?.node;
+        self.create_directory()?;
         let ahead = self.ahead_of(&transfer.copy);
         let archive = self.pack_at(node, Request::PackAhead(transfer)).await?;
         let directory = ahead.clone();
