@@ -216,7 +216,12 @@ fn snapshot_is_restored_on_another_node_and_a_removed_node_hands_its_volumes_ove
     );
     let file = orders(&cluster, "iad-1", &json_string(&moved["config"]["mounts"][0]["volume"]));
     assert_eq!(fs::read_to_string(file).unwrap(), "42 orders");
-    assert_eq!(fs::read_dir(cluster.data_dir("iad-1").join("archives")).unwrap().count(), 0);
+    let data_dir = cluster.data_dir("iad-1");
+    assert!(!data_dir.join("archives").exists(), "the files were streamed");
+    for entry in fs::read_dir(data_dir.join("volumes")).unwrap() {
+        let path = entry.unwrap().path();
+        assert!(path.extension().is_none(), "a transfer has left {path:?}");
+    }
 }
 
 #[test]
