@@ -28,7 +28,7 @@ pub(crate) const QUEUED_PARTS: usize = 16;
 const KEPT_PARTS: u64 = 256;
 /// How long a query waits for bytes.
 const LONGEST_WAIT: Duration = Duration::from_secs(2);
-/// A stream that nobody reads for this long is closed, which ends its producer.
+/// The idle time after which an unread stream is closed, which ends its producer.
 const ABANDONED: Duration = Duration::from_secs(60);
 
 /// The next bytes; `None` after the last ones.
