@@ -1,7 +1,7 @@
 //! Tests of public IP addresses: allocation, release, shared addresses and the anycast proxy.
 
 use std::fs;
-use std::io::{Read, Write};
+use std::io::{ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::process::Stdio;
 
@@ -43,10 +43,16 @@ fn address_types(ips: &Value) -> Vec<String> {
     kinds
 }
 
-/// Returns whether the app's port echoes a byte. A connection that is closed at once counts as no.
+/// Returns whether the app's port echoes a byte. A connection that is refused, or closed at once, counts as no.
 fn echoes(connect: &Value) -> bool {
     let to: SocketAddr = json_string(connect).parse().unwrap();
-    let mut stream = TcpStream::connect(to).unwrap();
+    let mut stream = match TcpStream::connect(to) {
+        // The node closes the listener of a released address some time after it has stopped serving it.
+        Err(error) if matches!(error.kind(), ErrorKind::ConnectionRefused | ErrorKind::ConnectionReset) => {
+            return false;
+        }
+        result => result.unwrap(),
+    };
     stream.set_read_timeout(Some(TIMEOUT)).unwrap();
     // The server may reset the connection during the write. The read below then fails.
     let _closed = stream.write_all(b"x");
