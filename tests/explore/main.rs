@@ -131,6 +131,30 @@ fn find(bug: &str, symptoms: &[&str]) {
     );
 }
 
+/// Explores the sample app with a check that passes if `condition` holds for the number of the run.
+fn explore_with_check(condition: &str) -> Value {
+    let scenario = format!(
+        "title = 'Rare'\ncluster.regions = ['iad', 'lhr']
+        [[check]]\nshell = 'echo >> runs; test $(wc -l < runs) {condition}'"
+    );
+    Example::new("orders", "orders.toml").chaos("explore --faults latency --for 1s --repeats 1", &scenario, 1)
+}
+
+#[test]
+fn failure_that_does_not_repeat_is_sought_with_other_faults() {
+    let failure = &explore_with_check("-eq 2")["failure"];
+    assert_eq!(failure["faults"].as_array().unwrap().len(), 1, "{failure}");
+    assert_eq!([&failure["failed_repeats"], &failure["repeats"]], [1, 1]);
+}
+
+#[test]
+fn failure_that_never_repeats_is_reported_with_its_run() {
+    let json = explore_with_check("-gt 1");
+    assert_eq!([&json["runs"], &json["failure"]["failed_repeats"]], [3, 0]);
+    let verdicts = json["record"]["verdicts"]["survived"].as_array().unwrap();
+    assert!(verdicts.iter().any(|finding| finding["held"] == false), "{verdicts:?}");
+}
+
 #[test]
 fn bug_of_acknowledging_before_the_commit_is_found() {
     find("early-ack", &["is lost", "its own writes"]);

@@ -189,20 +189,41 @@ impl Explorer {
     }
 
     async fn explore(&mut self, mut drawer: Drawer, time: Duration, repeats: u32) -> anyhow::Result<()> {
+        let mut searched = Duration::ZERO;
         // The first run shows whether the scenario holds without faults.
         let mut schedule = Schedule::default();
-        let finding = loop {
-            let record = self.run("trying", &schedule).await?;
-            if let Some(finding) = failed(self.known.record.insert(record), None) {
-                break finding.clone();
+        loop {
+            let began = Instant::now();
+            let finding = self.try_schedule(&schedule).await?;
+            searched += began.elapsed();
+            let is_over = !schedule.0.is_empty() && searched >= time;
+            if let Some(finding) = finding {
+                let smallest = self.shrink(schedule, &finding).await?;
+                if self.fails_again(&smallest, repeats).await? {
+                    return Ok(());
+                }
             }
-            if !schedule.0.is_empty() && self.began.elapsed() >= time {
+            if is_over {
                 return Ok(());
             }
             schedule = drawer.draw();
-        };
-        self.keep(&schedule, &finding)?;
-        let mut shrinker = Shrinker::new(schedule.clone(), &finding);
+        }
+    }
+
+    /// Returns the expectation that fails. After a failure that did not repeat, only the same one counts.
+    async fn try_schedule(&mut self, schedule: &Schedule) -> anyhow::Result<Option<Finding>> {
+        let purpose = if self.known.failure.is_some() { "trying to repeat the failure" } else { "trying" };
+        let record = self.run(purpose, schedule).await?;
+        let finding = failed(&record, self.known.sought()).cloned();
+        if finding.is_some() || self.known.failure.is_none() {
+            self.known.record = Some(record);
+        }
+        Ok(finding)
+    }
+
+    async fn shrink(&mut self, mut schedule: Schedule, finding: &Finding) -> anyhow::Result<Schedule> {
+        self.keep(&schedule, finding)?;
+        let mut shrinker = Shrinker::new(schedule.clone(), finding);
         while let Some(candidate) = shrinker.next_candidate() {
             let record = self.run("shrinking", &candidate).await?;
             if let Some(again) = failed(&record, Some(&finding.expected)) {
@@ -218,13 +239,17 @@ impl Explorer {
                 schedule = candidate;
             }
         }
+        Ok(schedule)
+    }
+
+    async fn fails_again(&mut self, schedule: &Schedule, repeats: u32) -> anyhow::Result<bool> {
         for _ in 0..repeats {
-            let record = self.run("repeating", &schedule).await?;
+            let record = self.run("repeating", schedule).await?;
             let failure = self.known.failure.as_mut().context("invariant: a run has failed")?;
             failure.repeats += 1;
-            failure.failed_repeats += u32::from(failed(&record, Some(&finding.expected)).is_some());
+            failure.failed_repeats += u32::from(failed(&record, Some(&failure.expected)).is_some());
         }
-        Ok(())
+        Ok(self.known.failure.as_ref().is_some_and(|failure| failure.failed_repeats > 0))
     }
 
     /// Writes the smallest failing scenario so far, which an interruption then leaves.
@@ -239,6 +264,7 @@ impl Explorer {
             repeats: 0,
             failed_repeats: 0,
         });
+        failure.repeats = 0;
         failure.faults = schedule.0.iter().map(|timed| timed.fault.to_string()).collect();
         Ok(())
     }
@@ -277,12 +303,16 @@ impl Explorer {
 }
 
 impl Exploration {
+    /// The expectation that has failed, if any.
+    fn sought(&self) -> Option<&str> {
+        self.failure.as_ref().map(|failure| failure.expected.as_str())
+    }
+
     fn add(&mut self, record: &RunRecord) {
         self.runs += 1;
         self.faults_injected += record.faults.len();
         self.faults_confirmed += record.verdicts.happened.iter().filter(|finding| finding.held).count();
-        let sought = self.failure.as_ref().map(|failure| failure.expected.as_str());
-        out::announce(&match failed(record, sought).or(failed(record, None)) {
+        out::announce(&match failed(record, self.sought()).or(failed(record, None)) {
             Some(Finding { expected, observed, .. }) => format!("        ✗ {expected}: {observed}"),
             None => "        ✓ survived".to_owned(),
         });
