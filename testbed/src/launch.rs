@@ -193,7 +193,7 @@ async fn create(
         for node in &nodes[1..] {
             starter.write_config(node, &node_toml(options, dir, node, Some(join.clone()), otlp))?;
         }
-        start_all(starter, &nodes[1..]).await?;
+        start_all(starter, &nodes[1..], &likely_voters(&options.nodes)).await?;
     }
     Ok((token, client))
 }
@@ -240,7 +240,17 @@ fn nodes_with_low_priority(nodes: &[NodeSpec]) -> BTreeSet<NodeName> {
     if nodes.len() <= LARGE_CLUSTER {
         return BTreeSet::new();
     }
-    nodes.iter().skip(VOTERS).map(|spec| spec.name.clone()).collect()
+    let voters = likely_voters(nodes);
+    nodes.iter().map(|spec| &spec.name).filter(|name| !voters.contains(name)).cloned().collect()
+}
+
+/// The cluster store takes its voters from the regions in turn, and keeps those that have joined first.
+fn likely_voters(nodes: &[NodeSpec]) -> BTreeSet<&NodeName> {
+    let mut ranked = Vec::from_iter(nodes.iter().enumerate());
+    ranked.sort_by_cached_key(|(index, spec)| {
+        nodes[..*index].iter().filter(|earlier| earlier.region == spec.region).count()
+    });
+    ranked.into_iter().take(VOTERS).map(|(_, spec)| &spec.name).collect()
 }
 
 async fn check_ports(ports: [Option<u16>; 2]) -> Result<(), TestbedError> {
@@ -258,8 +268,12 @@ async fn check_ports(ports: [Option<u16>; 2]) -> Result<(), TestbedError> {
 }
 
 /// Starts nodes concurrently. This uses no tasks, so that dropping the future stops all starts at once.
-async fn start_all(starter: &Starter, nodes: &[Arc<Node>]) -> Result<(), TestbedError> {
-    let (voters, others) = nodes.split_at(nodes.len().min(VOTERS - 1));
+async fn start_all(
+    starter: &Starter,
+    nodes: &[Arc<Node>],
+    voters: &BTreeSet<&NodeName>,
+) -> Result<(), TestbedError> {
+    let (voters, others): (Vec<_>, Vec<_>) = nodes.iter().partition(|node| voters.contains(&node.spec.name));
     // Nodes that join together share the cluster store's writes and gossip's rounds. With many more at once, their
     // dials time out.
     let window = (std::thread::available_parallelism().map_or(1, usize::from) * 2).max(MIN_CONCURRENT_STARTS);

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::support::{Cluster, Request, eventually, run_alone};
+use crate::support::{Cluster, Request, TIMEOUT, eventually, run_alone};
 
 /// Whom a node meets during the launch depends on the order of the joins, so the test counts the connections of one that
 /// returns to a settled cluster.
@@ -12,7 +12,16 @@ const RETURNING: &str = "lhr-6";
 fn node_that_returns_to_a_large_cluster_connects_to_few_others_and_reaches_a_machine_on_any() {
     run_alone();
     let cluster = Cluster::up(&["--regions", "iad:20,lhr:6", "--no-demo"]);
-    assert_eq!(niceness(&cluster, "iad-3"), niceness(&cluster, "iad-1"));
+    let voters = eventually("five nodes in both regions vote", TIMEOUT, || {
+        let list = cluster.skein(&["node", "list"]).expect_success();
+        let rows = list.lines().filter(|row| row.contains("voter") || row.contains("leader"));
+        let voters = Vec::from_iter(rows.filter_map(|row| row.split(' ').next()).map(str::to_owned));
+        let is_spread = voters.len() == 5 && voters.iter().any(|name| name.starts_with("lhr"));
+        if is_spread { Ok(voters) } else { Err(voters) }
+    });
+    for voter in voters {
+        assert_eq!(niceness(&cluster, &voter), niceness(&cluster, "iad-1"), "{voter}");
+    }
     assert_eq!(niceness(&cluster, "iad-4"), (niceness(&cluster, "iad-1") + 10).min(19));
 
     cluster.skein(&["chaos", "inject", "kill", RETURNING]).expect_success();
