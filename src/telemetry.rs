@@ -103,10 +103,10 @@ async fn print_status(client: &Client, ctx: &Ctx) -> anyhow::Result<()> {
     let report = CollectorReport::ask(client).await?;
     if ctx.json {
         out::json(&serde_json::json!({ "cluster": collector, "collectors": report.collectors }))?;
-    } else if report.collectors.is_empty() {
-        out::note("no node has a collector; name one with `skein telemetry set URL`");
-    } else {
+    } else if !report.collectors.is_empty() {
         report.table().print()?;
+    } else if report.unknown.is_empty() {
+        out::note("no node has a collector; name one with `skein telemetry set URL`");
     }
     report.warn_of_unknown();
     report.warn();

@@ -76,8 +76,17 @@ fn hint(status: u16, error: &str) -> &'static str {
         401 => {
             "; the token is wrong, has expired or was revoked: see `skein tokens create -o ORG`, or SKEIN_API_TOKEN"
         }
+        404 if is_unknown_route(error) => {
+            "; does the node run an earlier version? `skein node list` shows it"
+        }
         _ => "",
     }
+}
+
+/// Whether a node lacks a route that all nodes of this version have.
+fn is_unknown_route(error: &str) -> bool {
+    let call = error.strip_suffix(" not found").and_then(|call| call.split_once(" /skein/v1/"));
+    call.is_some_and(|(_, route)| !route.starts_with("testbed"))
 }
 
 impl CallError {
@@ -169,5 +178,17 @@ impl fmt::Display for ErrorChain<'_> {
             next = cause.source();
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_unknown_route_of_a_node_points_to_its_version() {
+        assert!(hint(404, "PUT /skein/v1/collector not found").contains("earlier version"));
+        assert_eq!(hint(404, "GET /skein/v1/testbed/traces not found"), "");
+        assert_eq!(hint(404, "app not found"), "");
     }
 }
