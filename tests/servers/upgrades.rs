@@ -1,7 +1,7 @@
 //! Upgrades under load, and those that go wrong.
 //!
 //! The tests with load make `SKEIN_SCALE` upgrades to `SKEIN_PROGRAM`, on servers that begin with `SKEIN_FIRST_PROGRAM`.
-//! Both are the built binary by default.
+//! The mixed cluster has servers of both. Both are the built binary by default.
 
 use std::fs;
 use std::time::Duration;
@@ -63,15 +63,21 @@ files = [{ guest_path = '/script', local_path = 'script' }]";
     result
 }
 
+/// The laptop has the binaries as `/root/first` and `/root/next`.
+fn world_with_two_versions() -> World {
+    let world = World::new();
+    let program = env("SKEIN_PROGRAM").unwrap_or(SKEIN.into());
+    fs::copy(&program, world.laptop.path("/root/next")).unwrap();
+    fs::copy(env("SKEIN_FIRST_PROGRAM").unwrap_or(program), world.laptop.path("/root/first")).unwrap();
+    world
+}
+
 /// The app and pgbench are on the last server, and their database on the first.
 fn upgrades_fail_no_request(regions: &[&str]) {
     require!(root);
     require!("sshd", "ssh", "sudo", "psql", "busybox", "jq");
     run_alone();
-    let world = World::new();
-    let program = env("SKEIN_PROGRAM").unwrap_or(SKEIN.into());
-    fs::copy(&program, world.laptop.path("/root/next")).unwrap();
-    fs::copy(env("SKEIN_FIRST_PROGRAM").unwrap_or(program), world.laptop.path("/root/first")).unwrap();
+    let world = world_with_two_versions();
     let servers = Vec::from_iter((1..=regions.len()).map(|number| world.server(number as u8 * 10)));
     world.run(&format!("{} --program /root/first", init_command(&servers[0])));
     for (server, region) in servers.iter().zip(regions).skip(1) {
@@ -112,6 +118,39 @@ fn upgrade_of_one_server_fails_no_request() {
 #[test]
 fn upgrade_of_three_servers_fails_no_request() {
     upgrades_fail_no_request(&["iad", "lhr", "nrt"]);
+}
+
+/// The database moves from the first version to the second, and back.
+#[test]
+fn mixed_cluster_deploys_moves_a_volume_and_removes_servers() {
+    require!(root);
+    require!("sshd", "ssh", "sudo", "psql", "busybox", "jq");
+    let world = world_with_two_versions();
+    let servers = [10, 20, 30, 40].map(|number| world.server(number));
+    let add = |server: &Server, version: &str| {
+        world.run(&format!("skein server add root@{} --region lhr --program /root/{version}", server.ip))
+    };
+    let sql = |text: &str| {
+        world
+            .laptop
+            .until(&format!("skein ssh console -a db -C 'psql -h localhost -U postgres -Atc \"{text}\"'"))
+    };
+    world.run(&format!("{} --program /root/first", init_command(&servers[0])));
+    add(&servers[1], "first");
+    add_postgres(&world.laptop, "1");
+    world.laptop.write("/home/db/fly.toml", DATABASE);
+    let deploy = "cd /home/db; skein deploy --flycast --regions lhr --image oci:/root/postgres:1";
+    world.run(deploy);
+    sql("CREATE TABLE answers AS SELECT 42");
+
+    for (pair, version) in servers[1..].windows(2).zip(["next", "first"]) {
+        add(&pair[1], version);
+        world.run(&format!("skein server remove root@{} --move-volumes --purge --yes", pair[0].ip));
+        pair[0].expect_untouched();
+        world.run(&format!("{deploy} -e VERSION={version}"));
+        assert_eq!(sql("TABLE answers"), "42\n");
+        world.run("skein node list; skein node check");
+    }
 }
 
 #[test]
