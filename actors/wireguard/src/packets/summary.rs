@@ -21,7 +21,7 @@ pub(crate) enum Segment {
     Opens,
     Accepts,
     CarriesData,
-    /// It only acknowledges data.
+    /// It only acknowledges data, or keeps the connection alive.
     Empty,
     /// It closes the connection, and has no data.
     Closes,
@@ -38,6 +38,8 @@ impl Summary {
                 (true, true) => Segment::Accepts,
                 (false, _) if packet.payload().is_empty() && packet.fin() => Segment::Closes,
                 (false, _) if packet.payload().is_empty() => Segment::Empty,
+                // A keep-alive of the node's stack has one byte (RFC 1122, section 4.2.3.6). A byte of an app is pushed.
+                (false, _) if packet.payload() == [0] && !packet.psh() && !packet.fin() => Segment::Empty,
                 (false, _) => Segment::CarriesData,
             };
             let addresses =

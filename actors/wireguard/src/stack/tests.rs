@@ -2,6 +2,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::task::JoinSet;
 
 use super::*;
+use crate::packets::summary::{Segment, Summary};
 
 fn wide() -> Option<OwnedSemaphorePermit> {
     Arc::new(tokio::sync::Semaphore::new(1)).try_acquire_owned().ok()
@@ -106,6 +107,20 @@ impl Machine {
 
 fn segment(packet: &[u8]) -> TcpPacket<&[u8]> {
     TcpPacket::new_checked(parse_ip(packet).unwrap().3).unwrap()
+}
+
+#[tokio::test(start_paused = true)]
+async fn faults_do_not_take_a_keep_alive_for_data() {
+    let (mut machine, mut stream) = Machine::accept(9_000).await;
+    let mut next_with_a_byte = async || loop {
+        let packet = machine.from_stack.recv().await.unwrap();
+        if segment(&packet).payload() == [0] {
+            return Summary::of(&packet).unwrap().segment;
+        }
+    };
+    assert_eq!(next_with_a_byte().await, Some(Segment::Empty));
+    stream.write_all(&[0]).await.unwrap();
+    assert_eq!(next_with_a_byte().await, Some(Segment::CarriesData));
 }
 
 #[tokio::test(start_paused = true)]
