@@ -3,7 +3,7 @@
 //! A fault names its sides by what they are, and each node compares them with its cluster view. So a fault also applies
 //! to Machines that are created while it lasts.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 
 use serde::{Deserialize, Serialize};
 
@@ -117,7 +117,8 @@ impl MachineIdentity {
 
 impl Party {
     /// Who has the address `ip`, as seen from the node `here`. If the proxy has it, `proxied_to` is the Machine that the
-    /// proxy has chosen, if that is known. Returns `None` for laptops and for the node's own servers, such as DNS.
+    /// proxy has chosen, if that is known. Returns `None` for laptops, for the node's own servers, such as DNS, and for
+    /// multicast and broadcast, which reach nobody.
     pub fn at(
         cluster_view: &ClusterView,
         here: NodeNumber,
@@ -134,7 +135,8 @@ impl Party {
             return Some(Self::Proxy(machines.filter_map(|machine| identity(machine)).collect()));
         }
         let Some(PrivateAddress { node, number, .. }) = sixpn::private_address(ip) else {
-            return Some(Self::Outside);
+            let is_group = ip.is_multicast() || ip == Ipv4Addr::BROADCAST;
+            return (!is_group).then_some(Self::Outside);
         };
         let mut machines = cluster_view.nodes.get(&node)?.machines.values();
         let machine =
@@ -227,6 +229,13 @@ mod tests {
         assert!(!fault.affects(&machine("web", "lhr", 3), &virginia));
         let fault = AppFault { one_way: true, ..fault };
         assert!(fault.affects(&london, &virginia) && !fault.affects(&virginia, &london));
+    }
+
+    #[test]
+    fn multicast_and_broadcast_are_no_hosts_outside() {
+        let at = |ip: &str| Party::at(&ClusterView::default(), NodeNumber(1), ip.parse().unwrap(), None);
+        assert_eq!(at("192.0.2.1"), Some(Party::Outside));
+        assert_eq!(["ff02::16", "224.0.0.251", "255.255.255.255"].map(at), [None, None, None]);
     }
 
     #[test]
