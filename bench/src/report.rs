@@ -4,7 +4,7 @@ use std::fmt;
 
 use serde::Serialize;
 
-use crate::args::{INSTALLED, PACKAGED};
+use crate::args::{BESIDE, INSTALLED, PACKAGED};
 use crate::figure::Figure;
 
 /// Whether higher or lower values are better.
@@ -42,6 +42,13 @@ pub(crate) struct Ratio {
     pub(crate) wanted: Option<f64>,
 }
 
+impl Ratio {
+    fn new(of: &Figure, to: &Figure) -> Self {
+        let value = (of.invalid.is_none() && to.invalid.is_none()).then(|| of.ratio(to));
+        Self { of: of.program.clone(), to: to.program.clone(), value, wanted: None }
+    }
+}
+
 impl Report {
     pub(crate) fn new(title: &'static str, unit: &'static str, better: Better, settings: String) -> Self {
         Self {
@@ -72,14 +79,38 @@ impl Report {
                 .figures
                 .iter()
                 .filter(|other| other.program != first.program && !other.program.starts_with(other_build));
-            self.ratios.extend(others.map(|other| Ratio {
-                of: first.program.clone(),
-                to: other.program.clone(),
-                value: (first.invalid.is_none() && other.invalid.is_none()).then(|| first.ratio(other)),
-                wanted: None,
-            }));
+            self.ratios.extend(others.map(|other| Ratio::new(first, other)));
         }
         self
+    }
+
+    /// Compares each figure of `--skein` with the same figure of `--beside`.
+    pub(crate) fn with_ratios_between_builds(mut self) -> Self {
+        for figure in &self.figures {
+            let Some(rest) = figure.program.strip_prefix(INSTALLED) else { continue };
+            let name = format!("{BESIDE}{rest}");
+            if let Some(other) = self.figures.iter().find(|other| other.program == name)
+                && !self.ratios.iter().any(|ratio| ratio.of == figure.program && ratio.to == name)
+            {
+                self.ratios.push(Ratio::new(figure, other));
+            }
+        }
+        self
+    }
+
+    /// Adds the report of the same row for another build, which has measured its peers anew.
+    pub(crate) fn add_build(&mut self, build: &str, mut other: Self) {
+        let figures = other.figures.iter_mut().map(|figure| &mut figure.program);
+        let ratios = other.ratios.iter_mut().flat_map(|ratio| [&mut ratio.of, &mut ratio.to]);
+        for name in figures.chain(ratios).chain(other.goals.iter_mut().map(|(name, _)| name)) {
+            *name = match name.strip_prefix(INSTALLED) {
+                Some(rest) => format!("{build}{rest}"),
+                None => format!("{name} ({build})"),
+            };
+        }
+        self.figures.extend(other.figures);
+        self.ratios.extend(other.ratios);
+        self.goals.extend(other.goals);
     }
 
     /// Sets the ratio that our builds should reach beside the program `to`. Beside Skein, each build has itself.
@@ -204,6 +235,26 @@ mod tests {
         assert!(text.contains("skein beside slow: INVALID"), "{text}");
         assert!(text.contains("pingora: SKIPPED: not built"), "{text}");
         assert!(text.contains("50 % of its core, 50000.0 µs of it each"), "{text}");
+    }
+
+    #[test]
+    fn builds_that_were_measured_apart_are_compared_figure_by_figure() {
+        let report = |small, large, peer| {
+            let figures =
+                vec![figure("skein, small", small), figure("skein, large", large), figure("umoci", peer)];
+            Report::new("unpack", "ms", Better::Lower, String::new()).with(figures, vec![]).with_ratios()
+        };
+        let mut both = report(1.0, 6.0, 4.0);
+        both.add_build(BESIDE, report(2.0, 3.0, 5.0));
+        let text = both.with_ratios_between_builds().with_ratios_between_builds().to_string();
+        for line in [
+            "skein, small is 0.25 of umoci\n",
+            "beside, small is 0.40 of umoci (beside)",
+            "skein, small is 0.50 of beside, small",
+            "skein, large is 2.00 of beside, large",
+        ] {
+            assert_eq!(text.matches(line).count(), 1, "{text}");
+        }
     }
 
     #[test]

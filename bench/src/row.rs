@@ -20,13 +20,30 @@ mod wan;
 
 use std::pin::Pin;
 
+use anyhow::Context as _;
+
 use crate::Args;
+use crate::args::INSTALLED;
 use crate::report::Report;
 
 type Measurement<'a> = Pin<Box<dyn Future<Output = anyhow::Result<Vec<Report>>> + 'a>>;
 
 fn one<'a>(report: impl Future<Output = anyhow::Result<Report>> + 'a) -> Measurement<'a> {
     Box::pin(async { Ok(vec![report.await?]) })
+}
+
+/// Runs a row that measures only `--skein` once for each build.
+fn each_build(args: &Args, measure: fn(&Args) -> Measurement<'_>) -> Measurement<'_> {
+    Box::pin(async move {
+        let mut reports = measure(args).await?;
+        for (build, args) in args.builds().into_iter().filter(|(build, _)| *build != INSTALLED) {
+            let further = measure(&args).await.with_context(|| format!("measure the build `{build}`"))?;
+            for (report, further) in reports.iter_mut().zip(further) {
+                report.add_build(build, further);
+            }
+        }
+        Ok(reports)
+    })
 }
 
 /// One benchmark, which the command line selects by its name.
@@ -116,16 +133,20 @@ pub(crate) const ROWS: &[Row] = &[
         measure: |args| one(throughput::isolation(args)),
     },
     Row { name: "memory", summary: "memory of an idle node", measure: |args| Box::pin(memory::idle(args)) },
-    Row { name: "up", summary: "time until a testbed is ready", measure: |args| one(up::ready(args)) },
+    Row {
+        name: "up",
+        summary: "time until a testbed is ready",
+        measure: |args| each_build(args, |args| one(up::ready(args))),
+    },
     Row {
         name: "wake",
         summary: "a request that starts a stopped Machine, beside the process alone",
-        measure: |args| one(wake::start(args)),
+        measure: |args| each_build(args, |args| one(wake::start(args))),
     },
     Row {
         name: "resume",
         summary: "a request that wakes a suspended Machine, beside SIGCONT",
-        measure: |args| one(wake::resume(args)),
+        measure: |args| each_build(args, |args| one(wake::resume(args))),
     },
     Row {
         name: "connections",
@@ -135,7 +156,7 @@ pub(crate) const ROWS: &[Row] = &[
     Row {
         name: "propagation",
         summary: "a Machine's change, until every node has it",
-        measure: |args| one(propagation::run(args)),
+        measure: |args| each_build(args, |args| Box::pin(propagation::run(args))),
     },
     Row {
         name: "mesh",
@@ -155,7 +176,7 @@ pub(crate) const ROWS: &[Row] = &[
     Row {
         name: "flycast",
         summary: "requests to a private app, beside its public address",
-        measure: |args| one(flycast::requests(args)),
+        measure: |args| each_build(args, |args| one(flycast::requests(args))),
     },
     Row {
         name: "datagrams",
@@ -171,38 +192,38 @@ pub(crate) const ROWS: &[Row] = &[
     Row {
         name: "dns-stop",
         summary: "a Machine that is stopped, until no node's DNS gives its address",
-        measure: |args| one(dns::stop(args)),
+        measure: |args| each_build(args, |args| Box::pin(dns::stop(args))),
     },
     Row {
         name: "image-start",
         summary: "the start of a Machine from an image, beside one from a directory",
-        measure: |args| one(images::start(args)),
+        measure: |args| each_build(args, |args| one(images::start(args))),
     },
     Row {
         name: "image-unpack",
         summary: "unpacking an image, beside umoci",
-        measure: |args| one(images::unpack(args)),
+        measure: |args| each_build(args, |args| one(images::unpack(args))),
     },
     Row {
         name: "image-change",
         summary: "the upload of an image with a new layer, beside that layer",
-        measure: |args| one(images::change(args)),
+        measure: |args| each_build(args, |args| one(images::change(args))),
     },
     Row {
         name: "image-pull",
         summary: "memory of a node that pulls 2 GB",
-        measure: |args| one(images::pull(args)),
+        measure: |args| each_build(args, |args| one(images::pull(args))),
     },
     Row {
         name: "backup",
         summary: "size, time and pause of a volume's next backup, beside restic",
-        measure: |args| Box::pin(backups::run(args)),
+        measure: |args| each_build(args, |args| Box::pin(backups::run(args))),
     },
 ];
 
 impl Row {
     pub(crate) async fn run(&self, args: &Args) -> anyhow::Result<Vec<Report>> {
-        (self.measure)(args).await
+        Ok((self.measure)(args).await?.into_iter().map(Report::with_ratios_between_builds).collect())
     }
 }
 

@@ -7,13 +7,13 @@ use hyper::Method;
 use serde_json::Value;
 use tokio::time::Instant;
 
+use super::propagation::median_and_p99;
 use crate::Args;
 use crate::dns_client::DnsClient;
-use crate::figure::Figure;
 use crate::http::Client;
 use crate::program::skein::{Cluster, Cores};
 use crate::program::{DNS, PUBLIC_DNS, start_selected};
-use crate::report::{Better, Report, format_value};
+use crate::report::{Better, Report};
 use crate::rounds::rounds;
 
 /// Measures the processor time of a query whose answer has the addresses of two Machines.
@@ -75,7 +75,7 @@ pub(super) async fn public(args: &Args) -> anyhow::Result<Report> {
 }
 
 /// Measures the time from the call that stops a Machine until no node's DNS returns its address.
-pub(super) async fn stop(args: &Args) -> anyhow::Result<Report> {
+pub(super) async fn stop(args: &Args) -> anyhow::Result<Vec<Report>> {
     let nodes = args.nodes.to_string();
     let flags = ["--nodes", nodes.as_str(), "--latency", "none", "--no-demo"];
     let cluster = Cluster::up(&args.skein, Cores::All, &flags)?;
@@ -106,15 +106,11 @@ pub(super) async fn stop(args: &Args) -> anyhow::Result<Report> {
         call(Method::GET, "wait?state=stopped").await?;
         cluster.skein(&["machines", "start", id])?;
     }
-    let figure = Figure::new("skein", &cluster.version, &cluster.command, delays);
-    let p99 = format_value(figure.quantile(0.99));
-    let max = format_value(figure.quantile(1.0));
     let settings = format!(
-        "median of {} stops, from the call until the last of {} nodes gives no address, no simulated latency; \
-         p99 {p99} ms, at most {max} ms; goal: p99 at most 500 ms",
+        "{} stops, from the call until the last of {} nodes gives no address, no simulated latency",
         args.changes, args.nodes
     );
-    Ok(Report::new("dns after a stop", "ms", Better::Lower, settings).with(vec![figure], vec![]))
+    Ok(median_and_p99(["dns after a stop", "dns after a stop, p99"], &settings, &cluster, delays))
 }
 
 /// Waits until each server returns this number of addresses.

@@ -8,7 +8,6 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 use crate::app::App;
-use crate::args::BESIDE;
 use crate::figure::Figure;
 use crate::http::Client;
 use crate::load::{Load, sum};
@@ -96,16 +95,9 @@ pub(super) async fn nodes(args: &Args) -> anyhow::Result<Vec<Report>> {
         sleep(IDLE_TIME).await;
         loads.push(figure(100.0 * used()?.saturating_sub(before).div_duration_f64(IDLE_TIME)));
     }
-    let report = |title, unit, figures, wanted| {
-        let settings =
-            format!("{count} nodes with real latencies; the ratio is wanted beside the third version");
-        Report::new(title, unit, Better::Lower, settings)
-            .with(figures, vec![])
-            .with_ratios()
-            .with_wanted_ratio(BESIDE, wanted)
+    let report = |title, unit, figures| {
+        let settings = format!("{count} nodes with real latencies");
+        Report::new(title, unit, Better::Lower, settings).with(figures, vec![]).with_ratios()
     };
-    Ok(vec![
-        report("start of many nodes", "s", starts, 0.5),
-        report("many idle nodes", "% of a core", loads, 1.0 / 3.0),
-    ])
+    Ok(vec![report("start of many nodes", "s", starts), report("many idle nodes", "% of a core", loads)])
 }

@@ -9,12 +9,13 @@ use hyper::Method;
 use serde_json::Value;
 
 use crate::Args;
-use crate::figure::Figure;
+use crate::args::INSTALLED;
+use crate::figure::{Figure, quantile};
 use crate::http::Client;
 use crate::program::skein::{Cluster, Cores};
-use crate::report::{Better, Report, format_value};
+use crate::report::{Better, Report};
 
-pub(super) async fn run(args: &Args) -> anyhow::Result<Report> {
+pub(super) async fn run(args: &Args) -> anyhow::Result<Vec<Report>> {
     let nodes = args.nodes.to_string();
     let flags = ["--nodes", nodes.as_str(), "--latency", "none", "--no-demo"];
     let cluster = Cluster::up(&args.skein, Cores::All, &flags)?;
@@ -33,15 +34,26 @@ pub(super) async fn run(args: &Args) -> anyhow::Result<Report> {
         client.send(cluster.request(Method::POST, &url)).await?;
         delays.push(wait_for_all_nodes(&client, &cluster, &id, verb == "cordon").await?);
     }
-    let figure = Figure::new("skein", &cluster.version, &cluster.command, delays);
-    let p99 = format_value(figure.quantile(0.99));
-    let max = format_value(figure.quantile(1.0));
-    let description = format!(
-        "time until a change reaches all {} nodes, median of {} changes, no simulated latency; \
-         p99 {p99} ms, maximum {max} ms; goal: p99 at most 500 ms",
+    let settings = format!(
+        "time until a change reaches all {} nodes, {} changes, no simulated latency",
         args.nodes, args.changes
     );
-    Ok(Report::new("propagation", "ms", Better::Lower, description).with(vec![figure], vec![]))
+    Ok(median_and_p99(["propagation", "propagation, p99"], &settings, &cluster, delays))
+}
+
+/// Reports how many milliseconds changes took to reach all nodes.
+pub(super) fn median_and_p99(
+    [of_median, of_p99]: [&'static str; 2],
+    settings: &str,
+    cluster: &Cluster,
+    delays: Vec<f64>,
+) -> Vec<Report> {
+    let report = |title, values| {
+        let figure = Figure::new(INSTALLED, &cluster.version, &cluster.command, values);
+        Report::new(title, "ms", Better::Lower, settings.to_owned()).with(vec![figure], vec![])
+    };
+    let p99 = quantile(delays.clone(), 0.99);
+    vec![report(of_median, delays), report(of_p99, vec![p99]).with_goal(&[INSTALLED], 500.0)]
 }
 
 /// Returns the milliseconds from the change until the last node learned of it.

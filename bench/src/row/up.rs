@@ -21,7 +21,7 @@ pub(super) async fn ready(args: &Args) -> anyhow::Result<Report> {
             version.clone_from(&cluster.version);
             command.clone_from(&cluster.command);
         }
-        figures.push(Figure::new(&format!("{nodes} nodes"), &version, &command, values));
+        figures.push(Figure::new(&format!("skein, {nodes} nodes"), &version, &command, values));
     }
     let settings =
         format!("`skein up --detach` with the sample app and real latencies, {} times each", args.rounds);
