@@ -178,7 +178,12 @@ dist:
         rm -rf "$pgo/data"
         # Code that these rows don't run is optimized for size.
         rows=(hop tracing two-hops replay cached tls-bulk tls-requests tcp-bulk datagrams dns)
-        if command -v h2load >/dev/null; then rows+=(browser); else echo "without h2load, HTTP/2 is not optimized" >&2; fi
+        add() { if "${@:2}" &>/dev/null; then rows+=("$1"); else echo "the row $1 is not optimized, since \`${*:2}\` fails" >&2; fi; }
+        isolated=(unshare --user --map-root-user --net)
+        add browser h2load --version
+        add query "${isolated[@]}" redis-server --version
+        add mesh "${isolated[@]}" iperf3 --version
+        add outside "${isolated[@]}" iperf3 --version
         target/release/skein-bench "${rows[@]}" --peers none --rounds 1 --seconds 3 --skein "$pgo/$host/dist/skein"
         "$merge" merge -o "$pgo/skein.profdata" "$pgo"/data/*.profraw
     fi

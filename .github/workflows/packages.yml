@@ -34,7 +34,7 @@ jobs:
       - name: Prepare the load for the profile
         run: |
           sudo apt-get update
-          sudo apt-get install -y --no-install-recommends nghttp2-client
+          sudo apt-get install -y --no-install-recommends iperf3 nghttp2-client redis-server
           sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
       - run: just package
       - uses: actions/upload-artifact@v4
