@@ -43,7 +43,8 @@ fn app_survives_the_death_of_a_node() {
     let record = &json["runs"][0];
     assert_eq!((&json["seed"], &record["traffic"]["failed"]), (&7.into(), &0.into()), "{record:#}");
     let sign = record["faults"][0]["seen"]["text"].as_str().unwrap();
-    assert!(sign.contains("got no answer from lhr-1"), "{sign}");
+    // A node that has suspected its peer before, as on a busy host, is no witness.
+    assert!(["iad-1 got no answer from lhr-1", "the API of lhr-1 did not answer"].contains(&sign), "{sign}");
     assert!(result.stderr.contains("▶ kill lhr-1, for 2.0 s"), "the time line is live: {}", result.stderr);
     assert!(fs::read_to_string(page).unwrap().contains("<svg"));
     assert!(fs::read_to_string(xml).unwrap().contains("failures=\"0\""));
@@ -235,13 +236,13 @@ mod scenario_of_the_library_survives {
     macro_rules! tests {
         ($($name:ident)*) => { $(#[test] fn $name() { assert_survives(stringify!($name)); })* };
     }
-    tests!(node_dies half_an_answer missed_deploy two_tenants lasting_deadlock cloned_server stale_edge bad_deploy death_in_a_deploy closed_laptop);
+    tests!(node_dies half_an_answer missed_deploy two_tenants lasting_deadlock cloned_server bad_deploy death_in_a_deploy);
 
-    /// It limits the time that a node takes to restart.
+    /// These limit the time of a restart, or begin a step when the one before should have ended.
     #[test]
-    fn database_restarts() {
+    fn with_time_limits() {
         crate::support::run_alone();
-        assert_survives("database_restarts");
+        ["database_restarts", "stale_edge", "closed_laptop"].into_iter().for_each(assert_survives);
     }
 
     fn assert_survives(test: &str) {
