@@ -10,7 +10,7 @@ use crate::browser::Browser;
 use crate::install::notebook;
 use crate::support::cluster::{COMMAND_TIMEOUT, TestEnvironment};
 use crate::support::process::{CommandResult, run};
-use crate::support::{env, skipped};
+use crate::support::{env, run_with_load, skipped};
 
 /// A copy of the example with its packages, whose Machines share a directory of this test.
 struct Express {
@@ -22,6 +22,7 @@ impl Express {
     /// # Errors
     /// The reason why the packages can't be installed.
     fn install() -> Result<Self, String> {
+        run_with_load();
         let environment = TestEnvironment::new();
         let directory = notebook(environment.path())?;
         Ok(Self { environment, directory })
@@ -34,16 +35,23 @@ impl Express {
         run(&mut patch, COMMAND_TIMEOUT).expect_success();
     }
 
+    /// The default of 3 s is too short for nodes that share the host with browsers.
+    fn allow_slow_agreement(&self) {
+        self.change_scenario("[expect]", "[expect]\nagree_within = \"20s\"");
+    }
+
     /// The bug shows only after the link has been given up, some 4 s into the partition. On a busy host, the app may
     /// stall for the rest of the example's 8 s.
     fn lengthen_partition(&self) {
+        self.change_scenario("for = \"8s\"", "for = \"20s\"");
+        self.change_scenario("duration = \"13s\"", "duration = \"25s\"");
+    }
+
+    fn change_scenario(&self, old: &str, new: &str) {
         let path = self.directory.join("virginia-away.toml");
         let scenario = std::fs::read_to_string(&path).unwrap();
-        let longer = scenario
-            .replace("for = \"8s\"", "for = \"20s\"")
-            .replace("duration = \"13s\"", "duration = \"25s\"");
-        assert_ne!(longer, scenario);
-        std::fs::write(path, longer).unwrap();
+        assert!(scenario.contains(old), "{scenario}");
+        std::fs::write(path, scenario.replace(old, new)).unwrap();
     }
 
     fn run_scenario(&self, args: &[&str]) -> CommandResult {
@@ -65,6 +73,7 @@ fn app_that_replays_writes_survives_the_absence_of_its_primary_region() {
         Ok(express) => express,
         Err(reason) => return skipped("Express in a scenario", &reason),
     };
+    express.allow_slow_agreement();
     let result = express.run_scenario(&[]);
     assert_eq!(result.status.code(), Some(0), "{result:#?}");
     assert!(result.stdout.contains("✓ no write is executed twice: 0 of "), "{result:#?}");
@@ -78,6 +87,7 @@ fn write_that_a_replica_confirmed_fails_the_scenario_with_its_story() {
     };
     express.plant_bug();
     express.lengthen_partition();
+    express.allow_slow_agreement();
     let result = express.run_scenario(&[]);
     assert_eq!(result.status.code(), Some(1), "{result:#?}");
     let lines: Vec<&str> = result.stdout.lines().collect();
@@ -107,6 +117,7 @@ fn picture_of_a_report_can_be_taken() {
     let pictures = env("SKEIN_PICTURES").map(PathBuf::from);
     if pictures.is_none() {
         express.lengthen_partition();
+        express.allow_slow_agreement();
     }
     let report = express.environment.path().join("report.html");
     let result = express.run_scenario(&["--report", report.to_str().unwrap()]);

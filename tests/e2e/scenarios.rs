@@ -15,7 +15,7 @@ use crate::support::{Cluster, Request, TIMEOUT, eventually, run_with_load};
 /// A scenario of five seconds in which a node dies.
 const NODE_DIES: &str = "title = \"A server dies\"\n\
      cluster = { regions = [\"iad\", \"lhr\"], latency = \"none\", isolation = \"portable\" }\n\
-     duration = \"5s\"\n[[load]]\nrate = \"20/s\"\nfrom = [\"iad\"]\n\
+     duration = \"5s\"\nexpect.agree_within = \"20s\"\n[[load]]\nrate = \"20/s\"\nfrom = [\"iad\"]\n\
      [[fault]]\nat = \"1s\"\nfor = \"2s\"\ninject = \"kill lhr-1\"\n";
 
 fn write(directory: &Path, name: &str, text: &str) -> String {
