@@ -26,48 +26,17 @@ pub(crate) struct Load {
     pub(crate) connections: usize,
 }
 
-#[derive(Debug)]
-pub(crate) struct LoadResult {
-    /// The number of correct answers. A wrong answer is an error.
-    pub(crate) count: u64,
-    pub(crate) took: Duration,
-    /// Response times in microseconds.
-    pub(crate) times: Histogram<u64>,
-}
-
-impl LoadResult {
-    pub(crate) fn per_second(&self) -> f64 {
-        self.count as f64 / self.took.as_secs_f64()
-    }
-}
+/// Response times in microseconds.
+pub(crate) type Times = Histogram<u64>;
 
 impl Load {
-    /// Sends requests in a closed loop: each connection sends its next request as soon as the previous one is answered.
-    pub(crate) async fn run_closed_loop(&self, time: Duration) -> anyhow::Result<LoadResult> {
-        let clients = self.connect().await?;
-        let begin = Instant::now();
-        let end = begin + time;
-        let mut tasks = JoinSet::new();
-        for mut client in clients {
-            tasks.spawn(async move {
-                let mut times = histogram()?;
-                let mut sent_at = Instant::now();
-                while sent_at < end {
-                    client.send_request().await?;
-                    let now = Instant::now();
-                    if now < end {
-                        times.record((now - sent_at).as_micros() as u64)?;
-                    }
-                    sent_at = now;
-                }
-                Ok(times)
-            });
-        }
-        collect(tasks, time).await
+    /// Connects, and returns the result of [`closed_loop`].
+    pub(crate) async fn run_closed_loop(&self, time: Duration) -> anyhow::Result<f64> {
+        closed_loop(self.connect().await?, time).await
     }
 
     /// Sends requests in an open loop: at an even rate, spread over the connections.
-    pub(crate) async fn run_open_loop(&self, per_second: f64, time: Duration) -> anyhow::Result<LoadResult> {
+    pub(crate) async fn run_open_loop(&self, per_second: f64, time: Duration) -> anyhow::Result<Times> {
         let clients = self.connect().await?;
         let gap = Duration::from_secs_f64(self.connections as f64 / per_second);
         let begin = Instant::now();
@@ -76,19 +45,22 @@ impl Load {
         for (index, mut client) in clients.into_iter().enumerate() {
             let mut due = begin + gap.mul_f64(index as f64 / self.connections as f64);
             tasks.spawn(async move {
-                let mut times = histogram()?;
+                let mut times = Vec::new();
                 while due < end {
                     wait_until(due).await;
                     client.send_request().await?;
-                    times.record(due.elapsed().as_micros() as u64)?;
+                    times.push(due.elapsed());
                     due += gap;
                 }
-                Ok(times)
+                Ok((client, times))
             });
         }
-        let mut answers = collect(tasks, time).await?;
-        answers.took = begin.elapsed();
-        Ok(answers)
+        // Up to one minute, with three significant digits.
+        let mut all = Times::new_with_max(60_000_000, 3)?;
+        for took in collect(tasks, time).await?.into_iter().flatten() {
+            all.record(took.as_micros() as u64)?;
+        }
+        Ok(all)
     }
 
     /// Opens the connections and sends one request on each.
@@ -103,6 +75,24 @@ impl Load {
     }
 }
 
+/// Each client sends its next request as soon as the previous one is answered. Returns the answers per second.
+pub(crate) async fn closed_loop(clients: Vec<Client<TcpStream>>, time: Duration) -> anyhow::Result<f64> {
+    let begin = Instant::now();
+    let mut tasks = JoinSet::new();
+    for mut client in clients {
+        tasks.spawn(async move {
+            let mut count = 0_u32;
+            while count == 0 || begin.elapsed() < time {
+                client.send_request().await?;
+                count += 1;
+            }
+            Ok((client, (count, begin.elapsed())))
+        });
+    }
+    let (counts, ends): (Vec<_>, Vec<_>) = collect(tasks, time).await?.into_iter().unzip();
+    Ok(f64::from(counts.iter().sum::<u32>()) / ends.iter().max().context("no connections")?.as_secs_f64())
+}
+
 /// Waits until `due`. Timers are only accurate to a millisecond, so the rest is spent polling the clock.
 async fn wait_until(due: Instant) {
     const COARSE: Duration = Duration::from_millis(2);
@@ -115,22 +105,21 @@ async fn wait_until(due: Instant) {
     }
 }
 
-async fn collect(
-    mut tasks: JoinSet<anyhow::Result<Histogram<u64>>>,
-    took: Duration,
-) -> anyhow::Result<LoadResult> {
-    let mut times = histogram()?;
+/// Returns the results of the clients. Their connections stay open until the last answer, which closing would delay.
+async fn collect<T: 'static>(
+    mut tasks: JoinSet<anyhow::Result<(Client<TcpStream>, T)>>,
+    time: Duration,
+) -> anyhow::Result<Vec<T>> {
     let all = async {
+        let mut all = Vec::new();
         while let Some(done) = tasks.join_next().await {
-            times.add(done??)?;
+            all.push(done??);
         }
-        anyhow::Ok(())
+        Ok(all.into_iter().map(|(_, result)| result).collect())
     };
-    match tokio::time::timeout(took + TIMEOUT, all).await {
-        Ok(all) => all?,
-        Err(_) => anyhow::bail!("no answer within {TIMEOUT:?}"),
-    }
-    Ok(LoadResult { count: times.len(), took, times })
+    tokio::time::timeout(time + TIMEOUT, all)
+        .await
+        .with_context(|| format!("no answer within {TIMEOUT:?}"))?
 }
 
 pub(crate) async fn sum(mut tasks: JoinSet<anyhow::Result<u64>>) -> anyhow::Result<u64> {
@@ -139,11 +128,6 @@ pub(crate) async fn sum(mut tasks: JoinSet<anyhow::Result<u64>>) -> anyhow::Resu
         all += done??;
     }
     Ok(all)
-}
-
-/// Returns a histogram for up to one minute, with three significant digits.
-fn histogram() -> anyhow::Result<Histogram<u64>> {
-    Ok(Histogram::new_with_max(60_000_000, 3)?)
 }
 
 #[derive(Debug)]
@@ -267,9 +251,9 @@ mod tests {
         let app = App::start().await.unwrap();
         let load = Load { address: app.address, path: "/", connections: 4 };
         let closed = load.run_closed_loop(Duration::from_millis(100)).await.unwrap();
-        assert!(closed.count > 0 && closed.per_second() > 0.0);
+        assert!(closed > 0.0);
         let open = load.run_open_loop(400.0, Duration::from_millis(100)).await.unwrap();
-        assert_eq!(open.count, 40);
+        assert_eq!(open.len(), 40);
     }
 
     #[tokio::test]
@@ -295,8 +279,8 @@ mod tests {
         });
         // A request is due every millisecond, so about fifty of them wait for the end of the stall.
         let answers = load.run_open_loop(1_000.0, Duration::from_millis(100)).await.unwrap();
-        assert_eq!(answers.count, 100);
-        assert!(answers.times.value_at_quantile(0.7) > 10_000, "{:?}", answers.times.value_at_quantile(0.7));
+        assert_eq!(answers.len(), 100);
+        assert!(answers.value_at_quantile(0.7) > 10_000, "{:?}", answers.value_at_quantile(0.7));
     }
 
     #[tokio::test]

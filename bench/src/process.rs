@@ -8,6 +8,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use nix::sched::{CpuSet, sched_setaffinity};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
+use nix::time::clock_getcpuclockid;
 use nix::unistd::Pid;
 use procfs::process::{Process, SmapsRollup};
 use serde::Serialize;
@@ -83,8 +84,8 @@ pub(crate) fn command_line(command: &Command) -> String {
 
 /// Returns the processor time that a process has used in user and system mode.
 pub(crate) fn cpu_time(pid: u32) -> anyhow::Result<Duration> {
-    let stat = Process::new(pid.cast_signed())?.stat()?;
-    Ok(Duration::from_secs_f64((stat.utime + stat.stime) as f64 / procfs::ticks_per_second() as f64))
+    // /proc counts in steps of 10 ms, which is too coarse for a turn.
+    Ok(clock_getcpuclockid(Pid::from_raw(pid.cast_signed()))?.now()?.into())
 }
 
 pub(crate) fn parent(pid: u32) -> anyhow::Result<u32> {

@@ -1,4 +1,6 @@
 //! Rounds: each round measures every program in turn, so that other activity on the host affects all of them.
+//!
+//! The speed of a shared host changes within seconds, so a round consists of many short turns.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -8,16 +10,18 @@ use tokio::time::Instant;
 
 use crate::args::Args;
 use crate::figure::{Figure, SATURATED};
-use crate::load::Load;
+use crate::load::{Load, closed_loop};
 use crate::process;
 use crate::program::Running;
 
 /// How long a program is warmed up before its first round.
 const WARM_UP: Duration = Duration::from_secs(1);
+/// How long a program is measured before the next one.
+const TURN: Duration = Duration::from_millis(250);
 /// The maximum number of rounds for each valid round that is needed. Disturbed rounds are repeated.
 const TRIES: usize = 4;
 
-/// The number of rounds, and the duration of each measurement.
+/// The number of rounds, and the time of each program in a round.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Rounds {
     pub(crate) count: usize,
@@ -25,7 +29,7 @@ pub(crate) struct Rounds {
 }
 
 impl Rounds {
-    /// Returns the values that `measure` returns for each program in each round.
+    /// Returns the mean of what `measure` returns for each program in each round.
     pub(crate) async fn run(
         self,
         programs: &[Running],
@@ -36,12 +40,22 @@ impl Rounds {
         }
         let mut values = vec![Vec::new(); programs.len()];
         for _ in 0..self.count {
-            for (program, values) in programs.iter().zip(&mut values) {
-                values.push(measure(program, self.time).await?);
+            for (turns, values) in self.round(programs, &mut measure).await?.iter().zip(&mut values) {
+                values.push(mean(turns.iter().copied()));
             }
         }
         let figures = programs.iter().zip(values);
         Ok(figures.map(|(program, values)| program.figure(values)).collect())
+    }
+
+    /// Runs one round, and returns the results of the turns of each program.
+    pub(crate) async fn round<P, T>(
+        self,
+        programs: &[P],
+        mut measure: impl AsyncFnMut(&P, Duration) -> anyhow::Result<T>,
+    ) -> anyhow::Result<Vec<Vec<T>>> {
+        let turns = self.time.div_duration_f64(TURN).ceil() as usize;
+        in_turn(turns, programs, async |program| measure(program, TURN).await).await
     }
 
     /// Records the stacks of `program` with perf while `load` saturates the program, for flame graphs.
@@ -67,11 +81,9 @@ impl Rounds {
         while rounds.len() < self.count * TRIES
             && rounds.iter().filter(|round| is_saturated(round)).count() < self.count
         {
-            let mut round = Vec::new();
-            for program in programs {
-                round.push(Sample::measure(program, programs, load(program), self.time).await?);
-            }
-            rounds.push(round);
+            let turn =
+                async |program: &Running, time| Sample::measure(program, programs, load(program), time).await;
+            rounds.push(self.round(programs, turn).await?.iter().map(|turns| Sample::mean(turns)).collect());
         }
         let tried = rounds.len();
         let rounds = valid_rounds(rounds);
@@ -86,7 +98,36 @@ impl Rounds {
     }
 }
 
-/// The measurement of one program in one round.
+/// Measures the programs one after the other, `count` times. Returns the results of each program.
+pub(crate) async fn in_turn<P, T>(
+    count: usize,
+    programs: &[P],
+    mut measure: impl AsyncFnMut(&P) -> anyhow::Result<T>,
+) -> anyhow::Result<Vec<Vec<T>>> {
+    let mut results: Vec<_> = programs.iter().map(|_| Vec::new()).collect();
+    for _ in 0..count {
+        for (program, results) in programs.iter().zip(&mut results) {
+            results.push(measure(program).await?);
+        }
+    }
+    Ok(results)
+}
+
+/// Returns what `work` counts, per second of the processor time that `program` uses meanwhile.
+pub(crate) async fn per_cpu_second(
+    program: &Running,
+    work: impl Future<Output = anyhow::Result<u64>>,
+) -> anyhow::Result<f64> {
+    let before = program.cpu_time()?;
+    Ok(work.await? as f64 / program.cpu_time()?.saturating_sub(before).as_secs_f64())
+}
+
+fn mean(values: impl ExactSizeIterator<Item = f64>) -> f64 {
+    let count = values.len() as f64;
+    values.sum::<f64>() / count
+}
+
+/// The measurement of one program in one turn or round.
 #[derive(Debug, Clone, Copy, PartialEq)]
 struct Sample {
     per_second: f64,
@@ -95,6 +136,13 @@ struct Sample {
 }
 
 impl Sample {
+    fn mean(turns: &[Self]) -> Self {
+        Self {
+            per_second: mean(turns.iter().map(|turn| turn.per_second)),
+            core_share: mean(turns.iter().map(|turn| turn.core_share)),
+        }
+    }
+
     /// Measures one of `all` programs. The others are idle on the same core, and their time is not counted.
     async fn measure(program: &Running, all: &[Running], load: Load, time: Duration) -> anyhow::Result<Self> {
         // Two programs of a row can be the same processes.
@@ -102,10 +150,11 @@ impl Sample {
             all.iter().flat_map(|other| &other.pids).filter(|pid| !program.pids.contains(pid)).collect();
         let time_of_others =
             || others.iter().map(|pid| process::cpu_time(**pid)).sum::<anyhow::Result<Duration>>();
+        let clients = load.connect().await?;
         let begin = Instant::now();
         let before = program.cpu_time()?;
         let others_before = time_of_others()?;
-        let per_second = load.run_closed_loop(time).await?.per_second();
+        let per_second = closed_loop(clients, time).await?;
         let used = program.cpu_time()?.saturating_sub(before);
         let elapsed = begin.elapsed();
         let available = elapsed.saturating_sub(time_of_others()?.saturating_sub(others_before));
@@ -142,6 +191,19 @@ pub(crate) fn settings(args: &Args) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn host_that_slows_down_during_a_round_affects_all_programs_alike() {
+        let rounds = Rounds { count: 1, time: Duration::from_secs(2) };
+        let mut elapsed = Duration::ZERO;
+        let speed = async |_: &&str, time| {
+            elapsed += time;
+            Ok(if elapsed <= rounds.time { 100 } else { 50 })
+        };
+        let turns = rounds.round(&["skein", "nginx"], speed).await.unwrap();
+        assert_eq!(turns, [[100, 100, 100, 100, 50, 50, 50, 50]; 2]);
+        assert_eq!(elapsed, rounds.time * 2);
+    }
 
     #[test]
     fn a_round_counts_for_all_programs_or_for_none() {

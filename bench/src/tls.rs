@@ -34,9 +34,13 @@ pub(crate) struct Clients {
 }
 
 impl Clients {
-    /// Makes handshakes without requests, each client one after another, and returns their number. Each
-    /// handshake must be of this kind.
-    pub(crate) async fn handshakes(self, kind: HandshakeKind, time: Duration) -> anyhow::Result<u64> {
+    /// Prepares the clients. The returned future makes handshakes without requests, each client one after another,
+    /// and returns their number. Each handshake must be of this kind.
+    pub(crate) async fn handshakes(
+        self,
+        kind: HandshakeKind,
+        time: Duration,
+    ) -> anyhow::Result<impl Future<Output = anyhow::Result<u64>>> {
         let mut configs = Vec::with_capacity(self.count);
         for _ in 0..self.count {
             // Each client has its own configuration, and with it its own session or none.
@@ -44,6 +48,15 @@ impl Clients {
             self.handshake(&config).await?;
             configs.push(config);
         }
+        Ok(self.repeat_handshakes(configs, kind, time))
+    }
+
+    async fn repeat_handshakes(
+        self,
+        configs: Vec<Arc<ClientConfig>>,
+        kind: HandshakeKind,
+        time: Duration,
+    ) -> anyhow::Result<u64> {
         let end = Instant::now() + time;
         let mut tasks = JoinSet::new();
         for config in configs {

@@ -4,7 +4,7 @@ use crate::Args;
 use crate::datagrams::{Echo, saturate};
 use crate::program::{DATAGRAMS, start_selected};
 use crate::report::{Better, Report};
-use crate::rounds::rounds;
+use crate::rounds::{per_cpu_second, rounds};
 
 /// Measures how many datagrams with their responses a program forwards per second of processor time.
 pub(super) async fn exchange(args: &Args) -> anyhow::Result<Report> {
@@ -12,9 +12,7 @@ pub(super) async fn exchange(args: &Args) -> anyhow::Result<Report> {
     let (programs, skipped) = start_selected(DATAGRAMS, args, app.address).await?;
     let figures = rounds(args)
         .run(&programs, async |program, time| {
-            let before = program.cpu_time()?;
-            let returned = saturate(program.address, args.connections, time).await?;
-            Ok(returned as f64 / program.cpu_time()?.saturating_sub(before).as_secs_f64())
+            per_cpu_second(program, saturate(program.address, args.connections, time)).await
         })
         .await?;
     let settings = format!(

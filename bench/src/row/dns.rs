@@ -14,7 +14,7 @@ use crate::http::Client;
 use crate::program::skein::{Cluster, Cores};
 use crate::program::{DNS, PUBLIC_DNS, start_selected};
 use crate::report::{Better, Report};
-use crate::rounds::rounds;
+use crate::rounds::{per_cpu_second, rounds};
 
 /// Measures the processor time of a query whose answer has the addresses of two Machines.
 pub(super) async fn query(args: &Args) -> anyhow::Result<Report> {
@@ -28,9 +28,7 @@ pub(super) async fn query(args: &Args) -> anyhow::Result<Report> {
     let figures = rounds(args)
         .run(&programs, async |program, time| {
             let mut client = DnsClient::new("bench.internal", program.address).await?;
-            let before = program.cpu_time()?;
-            let answers = client.saturate(time, 2).await?;
-            Ok(program.cpu_time()?.saturating_sub(before).as_secs_f64() * 1e6 / answers as f64)
+            Ok(1e6 / per_cpu_second(program, client.saturate(time, 2)).await?)
         })
         .await?;
     let settings = format!(

@@ -9,7 +9,7 @@ use crate::args::{INSTALLED, PACKAGED};
 use crate::load::{Client, sum};
 use crate::program::{FAR_APART, RAW_TCP, start_selected};
 use crate::report::{Better, Report};
-use crate::rounds::rounds;
+use crate::rounds::{per_cpu_second, rounds};
 
 const STREAMS: usize = 8;
 
@@ -21,13 +21,15 @@ pub(super) async fn raw(args: &Args) -> anyhow::Result<Report> {
         program.ready("/").await?;
     }
     let figures = rounds(args).run(&programs, async |program, time| {
-        let before = program.cpu_time()?;
-        let end = Instant::now() + time;
-        let mut tasks = JoinSet::new();
-        for _ in 0..STREAMS {
-            tasks.spawn(Client::connect(program.address, BULK).await?.fetch_bulk_until(end));
-        }
-        Ok(sum(tasks).await? as f64 / 1e6 / program.cpu_time()?.saturating_sub(before).as_secs_f64())
+        let bytes = async {
+            let end = Instant::now() + time;
+            let mut tasks = JoinSet::new();
+            for _ in 0..STREAMS {
+                tasks.spawn(Client::connect(program.address, BULK).await?.fetch_bulk_until(end));
+            }
+            sum(tasks).await
+        };
+        Ok(per_cpu_second(program, bytes).await? / 1e6)
     });
     let settings =
         format!("medians of {} interleaved rounds of {} s, {STREAMS} connections", args.rounds, args.seconds);

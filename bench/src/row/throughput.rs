@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::app::{App, CACHED, REPLAYED};
 use crate::args::PACKAGED;
-use crate::load::Load;
+use crate::load::{Load, Times};
 use crate::program::{ONE_HOP, Program, REPLAYS, Running, TWO_HOPS};
 use crate::report::{Better, Report};
 use crate::rounds::{rounds, settings};
@@ -98,12 +98,14 @@ async fn response_times(
     for program in &programs {
         let load = load(args, program.address, "/");
         load.run_closed_loop(Duration::from_secs(1)).await?;
-        rate = rate.min(load.run_closed_loop(Duration::from_secs(1)).await?.per_second() / 2.0);
+        rate = rate.min(load.run_closed_loop(Duration::from_secs(1)).await? / 2.0);
     }
     let mut times = vec![Vec::new(); programs.len()];
     for _ in 0..args.rounds {
-        for (program, times) in programs.iter().zip(&mut times) {
-            times.push(load(args, program.address, "/").run_open_loop(rate, rounds(args).time).await?.times);
+        let turn =
+            async |program: &Running, time| load(args, program.address, "/").run_open_loop(rate, time).await;
+        for (turns, times) in rounds(args).round(&programs, turn).await?.into_iter().zip(&mut times) {
+            times.push(turns.into_iter().sum::<Times>());
         }
     }
     let report = |title, quantile| {

@@ -12,7 +12,7 @@ use crate::app::App;
 use crate::args::PACKAGED;
 use crate::program::{GO_PROXIES_WITH_TLS, Program, Running, START_TIMEOUT, TLS, start_selected};
 use crate::report::{Better, Report};
-use crate::rounds::rounds;
+use crate::rounds::{per_cpu_second, rounds};
 use crate::tls::{Clients, HOST};
 
 /// The number of connections for large bodies.
@@ -45,27 +45,35 @@ pub(super) async fn resumed(args: &Args) -> anyhow::Result<Report> {
 }
 
 async fn handshakes(args: &Args, title: &'static str, kind: HandshakeKind) -> anyhow::Result<Report> {
-    let work = async |clients: Clients, time| Ok(clients.handshakes(kind, time).await? as f64);
+    let work = async |program: &Running, clients: Clients, time| {
+        per_cpu_second(program, clients.handshakes(kind, time).await?).await
+    };
     measure(args, TLS, title, "handshakes per core and second", args.connections, work).await
 }
 
 /// Transfers bodies of 1 MiB.
 pub(super) async fn bulk(args: &Args) -> anyhow::Result<Report> {
-    let work = async |clients: Clients, time| Ok(clients.bulk(time).await? as f64 / 1e6);
+    let work = async |program: &Running, clients: Clients, time| {
+        Ok(per_cpu_second(program, clients.bulk(time)).await? / 1e6)
+    };
     measure(args, TLS, "bulk inside TLS", "MB per core and second", STREAMS, work).await
 }
 
 /// A new connection for each request.
 pub(super) async fn requests(args: &Args) -> anyhow::Result<Report> {
-    let work = async |clients: Clients, time| Ok(clients.requests(time).await? as f64);
+    let work = async |program: &Running, clients: Clients, time| {
+        per_cpu_second(program, clients.requests(time)).await
+    };
     measure(args, TLS, "a TLS connection for each request", REQUESTS, args.connections, work).await
 }
 
-/// Requests over HTTP/2 by `h2load`, four at a time on each connection.
+/// Requests over HTTP/2 by `h2load`, four at a time on each connection, and one for each millisecond of the turn.
 pub(super) async fn browser(args: &Args) -> anyhow::Result<Report> {
-    let work = async |clients: Clients, time: Duration| {
+    let requests = async |clients: Clients, time: Duration| {
         let mut h2load = tokio::process::Command::new("h2load");
-        h2load.args(["-m", "4", "-c", &clients.count.to_string(), "-D", &format!("{}ms", time.as_millis())]);
+        // With a time instead of a number, a slow program would have more handshakes for each request.
+        let requests = time.as_millis() * clients.count as u128;
+        h2load.args(["-m", "4", "-c", &clients.count.to_string(), "-n", &requests.to_string()]);
         h2load.args(["--tls13-ciphers=TLS_AES_128_GCM_SHA256", &format!("--connect-to={}", clients.address)]);
         h2load
             .args(BROWSER_HEADERS.lines().flat_map(|header| ["-H", header]))
@@ -80,8 +88,10 @@ pub(super) async fn browser(args: &Args) -> anyhow::Result<Report> {
         Ok(answers
             .with_context(|| format!("not all requests were answered over HTTP/2: {text}"))?
             .0
-            .parse::<f64>()?)
+            .parse::<u64>()?)
     };
+    let work =
+        async |program: &Running, clients, time| per_cpu_second(program, requests(clients, time)).await;
     let report = measure(
         args,
         &[TLS, GO_PROXIES_WITH_TLS].concat(),
@@ -100,7 +110,7 @@ async fn measure(
     title: &'static str,
     unit: &'static str,
     count: usize,
-    work: impl AsyncFn(Clients, Duration) -> anyhow::Result<f64>,
+    work: impl AsyncFn(&Running, Clients, Duration) -> anyhow::Result<f64>,
 ) -> anyhow::Result<Report> {
     let app = App::start().await?;
     let (programs, skipped) = start_selected(programs, args, app.address).await?;
@@ -108,9 +118,7 @@ async fn measure(
         ready(program).await?;
     }
     let figures = rounds(args).run(&programs, async |program, time| {
-        let before = program.cpu_time()?;
-        let done = work(Clients { address: program.address, count }, time).await?;
-        Ok(done / program.cpu_time()?.saturating_sub(before).as_secs_f64())
+        work(program, Clients { address: program.address, count }, time).await
     });
     let settings = format!(
         "medians of {} interleaved rounds of {} s, {count} clients at once; TLS 1.3, X25519, ECDSA P-256, \
