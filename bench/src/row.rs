@@ -133,20 +133,16 @@ pub(crate) const ROWS: &[Row] = &[
         measure: |args| one(throughput::isolation(args)),
     },
     Row { name: "memory", summary: "memory of an idle node", measure: |args| Box::pin(memory::idle(args)) },
-    Row {
-        name: "up",
-        summary: "time until a testbed is ready",
-        measure: |args| each_build(args, |args| one(up::ready(args))),
-    },
+    Row { name: "up", summary: "time until a testbed is ready", measure: |args| one(up::ready(args)) },
     Row {
         name: "wake",
         summary: "a request that starts a stopped Machine, beside the process alone",
-        measure: |args| each_build(args, |args| one(wake::start(args))),
+        measure: |args| one(wake::start(args)),
     },
     Row {
         name: "resume",
         summary: "a request that wakes a suspended Machine, beside SIGCONT",
-        measure: |args| each_build(args, |args| one(wake::resume(args))),
+        measure: |args| one(wake::resume(args)),
     },
     Row {
         name: "connections",
@@ -176,7 +172,7 @@ pub(crate) const ROWS: &[Row] = &[
     Row {
         name: "flycast",
         summary: "requests to a private app, beside its public address",
-        measure: |args| each_build(args, |args| one(flycast::requests(args))),
+        measure: |args| one(flycast::requests(args)),
     },
     Row {
         name: "datagrams",

@@ -9,6 +9,7 @@ use crate::network::{Network, Servers, WIREGUARD_GO, on_all_cores};
 use crate::process::ChildGuard;
 use crate::program::free_port;
 use crate::report::{Better, Report};
+use crate::rounds::in_turn;
 
 /// An app that consists of a server on this host.
 const SERVER_TOML: &str = "app = \"server\"\n[[services]]\ninternal_port = 5201\nprotocol = \"tcp\"\n";
@@ -42,7 +43,8 @@ pub(super) async fn outside(args: &Args) -> anyhow::Result<Report> {
     let port = free_port()?.to_string();
     let mut figures = Vec::new();
     let _server = ChildGuard::start(on_all_cores("iperf3").args(["-s", "-B", "127.0.0.1", "-p", &port]))?;
-    for sender in Network::of_builds(args, "iad")? {
+    let senders = Network::of_builds(args, "iad")?;
+    for sender in &senders {
         let cluster = sender.cluster()?;
         let toml = cluster.home().join("fly.toml");
         std::fs::write(&toml, SERVER_TOML)?;
@@ -53,11 +55,11 @@ pub(super) async fn outside(args: &Args) -> anyhow::Result<Report> {
             "--external",
             &format!("127.0.0.1:{port}"),
         ])?;
-        for (suffix, direction) in [(", sending", &[][..]), (", receiving", &["-R"])] {
-            let options = [&["-c", "server.internal"], direction].concat();
-            let values = (0..args.rounds).map(|_| run_iperf(&sender, args, &options));
-            figures.push(sender.figure(suffix, values.collect::<anyhow::Result<_>>()?));
-        }
+    }
+    for (suffix, direction) in [(", sending", &[][..]), (", receiving", &["-R"])] {
+        let options = [&["-c", "server.internal"], direction].concat();
+        let values = in_turn(args.rounds, &senders, async |sender| run_iperf(sender, args, &options)).await?;
+        figures.extend(senders.iter().zip(values).map(|(sender, values)| sender.figure(suffix, values)));
     }
     Ok(Report::new("bulk out of the private network", "Mbit/s", Better::Higher, settings(args))
         .with(figures, vec![]))

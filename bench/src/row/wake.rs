@@ -24,6 +24,7 @@ const HOST: &str = "wake.localhost";
 /// The pause between the stop and the request. An edge reports its demand for Machines at most every 100 ms. After
 /// this pause it reports the request at once.
 const PAUSE: Duration = Duration::from_millis(300);
+const WAKES_PER_ROUND: usize = 5;
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The Machine is stopped, so the request starts a process.
@@ -59,38 +60,59 @@ async fn compare(
     peer: &str,
     by_hand: impl AsyncFn() -> anyhow::Result<f64>,
 ) -> anyhow::Result<Report> {
-    let cluster = Cluster::up(&args.skein, Cores::All, &["--regions", "iad", "--no-demo"])?;
-    let toml = cluster.home().join("wake.toml");
-    std::fs::write(
-        &toml,
-        "app = \"wake\"\n[build]\nimage = \"skein/hello\"\n[http_service]\ninternal_port = 8080\n\
-         auto_start_machines = true\n",
-    )?;
-    cluster.skein(&["deploy", "-c", &toml.to_string_lossy(), "--regions", "iad"])?;
-    let machines: Value =
-        serde_json::from_str(&cluster.skein(&["machines", "list", "-a", "wake", "--json"])?)?;
-    let id = machines[0]["id"].as_str().context("no Machine")?;
-    let endpoints: Value = serde_json::from_str(&cluster.skein(&["endpoint", "wake", "--json"])?)?;
-    let edge: SocketAddr = endpoints[0]["connect"].as_str().context("no endpoint")?.parse()?;
-    let mut woken = Vec::new();
+    let builds = args.builds().into_iter().map(|(name, args)| Deployed::start(name, &args));
+    let builds = builds.collect::<anyhow::Result<Vec<_>>>()?;
+    let count = args.rounds * WAKES_PER_ROUND;
+    let mut woken = vec![Vec::new(); builds.len()];
     let mut alone = Vec::new();
-    for _ in 0..args.rounds {
-        cluster.skein(&["machines", verb, id])?;
-        tokio::time::sleep(PAUSE).await;
-        let begin = Instant::now();
-        wait_for_answer(edge).await?;
-        woken.push(millis(begin));
+    for _ in 0..count {
+        for (Deployed { cluster, machine, edge, .. }, woken) in builds.iter().zip(&mut woken) {
+            cluster.skein(&["machines", verb, machine])?;
+            tokio::time::sleep(PAUSE).await;
+            let begin = Instant::now();
+            wait_for_answer(*edge).await?;
+            woken.push(millis(begin));
+        }
         alone.push(by_hand().await?);
     }
-    let figures = vec![
-        Figure::new("skein", &cluster.version, &format!("skein machines {verb}, then a request"), woken),
-        Figure::new(peer, &cluster.version, "skein hello", alone),
-    ];
+    let command = format!("skein machines {verb}, then a request");
+    let figures = builds
+        .iter()
+        .zip(woken)
+        .map(|(of, woken)| Figure::new(of.build, &of.cluster.version, &command, woken));
+    let figures =
+        figures.chain([Figure::new(peer, &builds[0].cluster.version, "skein hello", alone)]).collect();
     let settings = format!(
-        "from a request's first byte to its answer, {} times; the sample app, one node, no other load",
-        args.rounds
+        "from a request's first byte to its answer, {count} times; the sample app, one node, no other load"
     );
     Ok(Report::new(title, "ms", Better::Lower, settings).with(figures, vec![]).with_ratios())
+}
+
+/// A node of one build, with a Machine that requests wake.
+struct Deployed {
+    build: &'static str,
+    cluster: Cluster,
+    machine: String,
+    edge: SocketAddr,
+}
+
+impl Deployed {
+    fn start(build: &'static str, args: &Args) -> anyhow::Result<Self> {
+        let cluster = Cluster::up(&args.skein, Cores::All, &["--regions", "iad", "--no-demo"])?;
+        let toml = cluster.home().join("wake.toml");
+        std::fs::write(
+            &toml,
+            "app = \"wake\"\n[build]\nimage = \"skein/hello\"\n[http_service]\ninternal_port = 8080\n\
+             auto_start_machines = true\n",
+        )?;
+        cluster.skein(&["deploy", "-c", &toml.to_string_lossy(), "--regions", "iad"])?;
+        let machines: Value =
+            serde_json::from_str(&cluster.skein(&["machines", "list", "-a", "wake", "--json"])?)?;
+        let id = machines[0]["id"].as_str().context("no Machine")?;
+        let endpoints: Value = serde_json::from_str(&cluster.skein(&["endpoint", "wake", "--json"])?)?;
+        let edge: SocketAddr = endpoints[0]["connect"].as_str().context("no endpoint")?.parse()?;
+        Ok(Self { build, cluster, machine: id.to_owned(), edge })
+    }
 }
 
 /// Starts the sample app on a free port, as a Machine runs it.
