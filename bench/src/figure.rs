@@ -68,11 +68,13 @@ impl Figure {
     /// Returns the ratio to another program: the median of the ratios in each round, because the speed of the
     /// host can change between rounds.
     pub(crate) fn ratio(&self, to: &Self) -> f64 {
+        // Counts of failures are often zero for both.
+        let divide = |a: f64, b: f64| if a == b { 1.0 } else { a / b };
         if self.values.len() != to.values.len() {
             // The values are not pairs from the same rounds.
-            return self.spread().median / to.spread().median;
+            return divide(self.spread().median, to.spread().median);
         }
-        quantile(self.values.iter().zip(&to.values).map(|(a, b)| a / b).collect(), 0.5)
+        quantile(self.values.iter().zip(&to.values).map(|(a, b)| divide(*a, *b)).collect(), 0.5)
     }
 }
 
@@ -107,6 +109,13 @@ mod tests {
         let other = figure(&[100.0, 50.0, 90.0]);
         assert_eq!(one.ratio(&other), 0.8);
         assert_eq!(one.ratio(&figure(&[40.0])), 2.0, "the ratio of the medians, because the rounds differ");
+    }
+
+    #[test]
+    fn two_figures_of_zero_are_equal() {
+        let zeros = |rounds| Figure::new("a", "1", "a", vec![0.0; rounds]);
+        assert_eq!(zeros(3).ratio(&zeros(3)), 1.0);
+        assert_eq!(zeros(3).ratio(&zeros(1)), 1.0);
     }
 
     #[test]
