@@ -28,14 +28,28 @@ impl OpenCall {
         Self { path: request_line.to_owned(), connection }
     }
 
+    /// Waits for the response, and returns its status.
+    fn read_status(&mut self) -> String {
+        self.connection.set_read_timeout(Some(TIMEOUT)).unwrap();
+        let mut head = [0; 12];
+        self.connection.read_exact(&mut head).unwrap();
+        String::from_utf8_lossy(head.strip_prefix(b"HTTP/1.1 ").unwrap()).into_owned()
+    }
+
     /// Opens a stream, and waits for the head of its response.
     fn stream(node: &Node, token: &str, request_line: &str, headers: &str, status: &str) -> Self {
         let mut call = Self::send(node, token, request_line, headers, "");
-        call.connection.set_read_timeout(Some(TIMEOUT)).unwrap();
-        let mut head = [0; 12];
-        call.connection.read_exact(&mut head).unwrap();
-        assert_eq!(String::from_utf8_lossy(&head), format!("HTTP/1.1 {status}"), "{request_line}");
+        assert_eq!(call.read_status(), status, "{request_line}");
         call
+    }
+
+    /// Connects to the app, which listens only some time after its Machine has started.
+    fn tunnel(node: &Node, token: &str) -> Self {
+        eventually("the app takes a connection", TIMEOUT, || {
+            let mut call = Self::send(node, token, "POST /skein/v1/connect?app=shop&port=8080", UPGRADE, "");
+            let status = call.read_status();
+            if status == "101" { Ok(call) } else { Err(status) }
+        })
     }
 
     fn shell(node: &Node, token: &str, machine: &str) -> Self {
@@ -101,7 +115,7 @@ fn revocation_ends_every_call_of_the_token_and_no_other() {
             // The client holds the body back until after the revocation.
             OpenCall::send(&node, token, "POST /v1/apps/shop/machines", &with_body, ""),
             OpenCall::stream(&node, token, "GET /skein/v1/events", CLOSE, "200"),
-            OpenCall::stream(&node, token, "POST /skein/v1/connect?app=shop&port=8080", UPGRADE, "101"),
+            OpenCall::tunnel(&node, token),
             OpenCall::shell(&node, token, &machine),
         ];
         eventually("the command runs", TIMEOUT, || pids_with_env("CALL", &marker).pop().ok_or(()));
