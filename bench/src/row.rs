@@ -193,7 +193,7 @@ pub(crate) const ROWS: &[Row] = &[
     Row {
         name: "image-start",
         summary: "the start of a Machine from an image, beside one from a directory",
-        measure: |args| each_build(args, |args| one(images::start(args))),
+        measure: |args| one(images::start(args)),
     },
     Row {
         name: "image-unpack",

@@ -18,6 +18,7 @@ use crate::rounds::{rounds, settings};
 use crate::{Args, process};
 
 const FEW_APPS: usize = 10;
+const CHANGES_PER_TURN: usize = 20;
 /// The calls that create apps at the same time.
 const CALLERS: usize = 16;
 /// How long new nodes may still be busy, and how long they are measured after that.
@@ -38,14 +39,7 @@ pub(super) async fn apps(args: &Args) -> anyhow::Result<Vec<Report>> {
     let load =
         |program: &Running| Load { address: program.address, path: "/", connections: args.connections };
     let (requests, _) = rounds(args).saturate(&programs, load).await?;
-    let mut changes = Vec::new();
-    for program in &programs {
-        let before = program.cpu_time()?;
-        create_apps(program, "further", args.changes, 1).await?;
-        changes.push(program.figure(vec![
-            program.cpu_time()?.saturating_sub(before).as_secs_f64() * 1e3 / args.changes as f64,
-        ]));
-    }
+    let changes = cost_of_a_change(&programs, args.changes).await?;
     let requests =
         Report::new("requests, by apps", "requests/s", Better::Higher, settings(args)).with(requests, vec![]);
     let settings = format!("processor time of the node for each of {} new apps", args.changes);
@@ -54,6 +48,20 @@ pub(super) async fn apps(args: &Args) -> anyhow::Result<Vec<Report>> {
         requests.with_ratios().with_wanted_ratio(&format!("skein, {FEW_APPS} apps"), 0.95),
         changes.with_ratios(),
     ])
+}
+
+/// Returns each program's processor time for one of `count` new apps, in milliseconds.
+async fn cost_of_a_change(programs: &[Running], count: usize) -> anyhow::Result<Vec<Figure>> {
+    let mut used = vec![Duration::ZERO; programs.len()];
+    for done in (0..count).step_by(CHANGES_PER_TURN) {
+        for (program, used) in programs.iter().zip(&mut used) {
+            let before = program.cpu_time()?;
+            create_apps(program, &format!("further-{done}"), CHANGES_PER_TURN.min(count - done), 1).await?;
+            *used += program.cpu_time()?.saturating_sub(before);
+        }
+    }
+    let millis = used.into_iter().map(|used| used.as_secs_f64() * 1e3 / count as f64);
+    Ok(programs.iter().zip(millis).map(|(program, millis)| program.figure(vec![millis])).collect())
 }
 
 async fn create_apps(program: &Running, prefix: &str, count: usize, callers: usize) -> anyhow::Result<()> {

@@ -14,6 +14,7 @@ use crate::Args;
 use crate::figure::Figure;
 use crate::program::skein::{Cluster, Cores};
 use crate::report::{Better, Report};
+use crate::rounds::in_turn;
 
 const FILE_BYTES: u64 = 50_000;
 const FILES_OF_IMAGE: usize = 4_000;
@@ -117,22 +118,30 @@ impl Bench {
 }
 
 pub(super) async fn start(args: &Args) -> anyhow::Result<Report> {
-    let bench = Bench::new(args)?;
-    bench.add_files(FILES_OF_IMAGE)?;
-    let (of_image, _) = bench.create(&["--image", &bench.image()])?;
-    let (of_directory, _) = bench.create(&[])?;
-    bench.start_and_stop(&of_image)?;
-    let rounds = (0..args.rounds)
-        .map(|_| Ok((bench.start_and_stop(&of_image)?, bench.start_and_stop(&of_directory)?)));
-    let (image, directory) = rounds.collect::<anyhow::Result<_>>()?;
-    let rounds =
-        [("skein", "skein machines start", image), ("from a directory", "skein machines start", directory)];
-    Ok(bench.report(
-        "start a Machine from an image",
-        "ms",
-        "an image of 200 MB that the node has unpacked",
-        rounds,
-    ))
+    let mut builds = Vec::new();
+    for (build, args) in args.builds() {
+        let bench = Bench::new(&args)?;
+        bench.add_files(FILES_OF_IMAGE)?;
+        let (of_image, _) = bench.create(&["--image", &bench.image()])?;
+        let (of_directory, _) = bench.create(&[])?;
+        bench.start_and_stop(&of_image)?;
+        bench.sh("sync")?;
+        builds.push((build, bench, [of_image, of_directory]));
+    }
+    let times = in_turn(args.rounds, &builds, async |(_, bench, [of_image, of_directory])| {
+        Ok((bench.start_and_stop(of_image)?, bench.start_and_stop(of_directory)?))
+    })
+    .await?;
+    let mut reports = builds.iter().zip(times).map(|((build, bench, _), times)| {
+        let (image, directory) = times.into_iter().unzip();
+        let command = "skein machines start";
+        let rounds = [("skein", command, image), ("from a directory", command, directory)];
+        let settings = "an image of 200 MB that the node has unpacked";
+        (build, bench.report("start a Machine from an image", "ms", settings, rounds))
+    });
+    let (_, mut report) = reports.next().context("no build")?;
+    reports.for_each(|(build, further)| report.add_build(build, further));
+    Ok(report)
 }
 
 pub(super) async fn unpack(args: &Args) -> anyhow::Result<Report> {
