@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use quinn::congestion::{Controller, ControllerFactory, Cubic, CubicConfig};
-use quinn::{Connection, TransportConfig};
+use quinn::{AckFrequencyConfig, Connection, TransportConfig};
 use quinn_proto::RttEstimator;
 
 use self::allowance::LossAllowance;
@@ -35,9 +35,18 @@ const LONG_QUEUE: Duration = Duration::from_millis(25);
 /// Up to this size, the window may be many times what is in flight. quinn spreads a window over the round trip, so a
 /// window that only just fits the traffic would delay the end of each response.
 const PACING_WINDOW: u64 = 1 << 20;
+/// The number of packets that a peer may receive without acknowledging them at once. It acknowledges them together with
+/// its next data or after 25 ms. Requests are usually answered soon, so they need no separate acknowledgement.
+///
+/// A sender whose window holds no more than these waits the 25 ms in each round, and the window of a short path is small.
+/// Each acknowledgement also releases a burst of this size, which has to fit into a shallow queue.
+const ACK_AFTER: u32 = 3;
 
-/// Sets how connections detect losses and react to them.
+/// Sets how connections acknowledge packets, detect losses and react to them.
 pub(super) fn configure(transport: &mut TransportConfig) {
+    let mut acks = AckFrequencyConfig::default();
+    acks.ack_eliciting_threshold(ACK_AFTER.into());
+    transport.ack_frequency_config(Some(acks));
     // A packet counts as lost only by time, however many others have overtaken it.
     transport
         .packet_threshold(u32::MAX)

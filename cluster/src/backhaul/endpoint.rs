@@ -9,8 +9,8 @@ use std::time::Instant;
 
 use quinn::crypto::HmacKey;
 use quinn::{
-    AckFrequencyConfig, AsyncTimer, AsyncUdpSocket, ClientConfig, Connection, EndpointConfig,
-    MtuDiscoveryConfig, Runtime, ServerConfig, TokioRuntime, TransportConfig, VarInt,
+    AsyncTimer, AsyncUdpSocket, ClientConfig, Connection, EndpointConfig, MtuDiscoveryConfig, Runtime,
+    ServerConfig, TokioRuntime, TransportConfig, VarInt,
 };
 use quinn_proto::HashedConnectionIdGenerator;
 use ring::hmac;
@@ -25,10 +25,6 @@ use skein_clock as clock;
 /// The maximum size of the datagrams that a connection queues in each direction, in bytes. When a queue
 /// is full, its oldest datagrams are dropped.
 const DATAGRAM_BUFFER: usize = 256 << 10;
-/// The number of packets that a peer may receive without acknowledging them at once. It acknowledges
-/// them together with its next data or after 25 ms. Requests are usually answered soon, so they need no
-/// separate acknowledgement.
-const ACK_AFTER: u32 = 10;
 /// The largest packet that path MTU discovery tries, in bytes. Local networks often carry 9,000
 /// bytes. quinn passes ten packets at a time to the kernel, and ten of this size fit into one
 /// system call. Fewer, larger packets cost less CPU time.
@@ -113,8 +109,6 @@ fn transport(config: &BackhaulConfig, stream_window: u32, is_loopback: bool) -> 
     let mut transport = TransportConfig::default();
     congestion::configure(&mut transport);
     let max_packet = if config.simulates_distances { congestion::INTERNET_PACKET } else { MAX_PACKET };
-    let mut acks = AckFrequencyConfig::default();
-    acks.ack_eliciting_threshold(ACK_AFTER.into());
     let mut mtu_discovery = MtuDiscoveryConfig::default();
     mtu_discovery.upper_bound(max_packet);
     // Probes detect a dead connection earlier while it is in use. In a large cluster, idle
@@ -124,7 +118,6 @@ fn transport(config: &BackhaulConfig, stream_window: u32, is_loopback: bool) -> 
         .max_concurrent_bidi_streams(initial_streams(config).into())
         .max_concurrent_uni_streams(MESSAGE_STREAMS.into())
         .max_idle_timeout(idle)
-        .ack_frequency_config(Some(acks))
         .mtu_discovery_config(Some(mtu_discovery))
         .stream_receive_window(stream_window.into())
         .receive_window(VarInt::from_u64(config.connection_window).unwrap_or(VarInt::MAX))

@@ -85,6 +85,13 @@ async fn bottleneck_is_not_overrun_with_or_without_a_queue() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn small_window_does_not_wait_for_delayed_acknowledgements() {
+    // The path and its queue hold about ten packets.
+    let mbit = connect(&Line::new(Shape { rtt_ms: 2.0, queue_ms: 4.0, ..CLEAN })).await.download(4).await;
+    assert!(mbit > 15.0, "{mbit}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn link_shares_the_line_with_ordinary_cubic() {
     let line = Line::new(CLEAN);
     let flow = connect(&line).await;
