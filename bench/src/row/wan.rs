@@ -2,11 +2,13 @@
 //! beside nginx over the kernel's TCP.
 //!
 //! The path is the limit here and not the processor, so all programs run at the same time, each on paths of its own.
+//! Only shallow queues are measured one at a time: a wait for the processor ends in a burst that overflows them.
 
 mod clients;
 mod line;
 mod rig;
 
+use std::thread::ScopedJoinHandle;
 use std::time::Duration;
 
 use anyhow::Context as _;
@@ -29,6 +31,8 @@ const FAULTS: [(f64, f64); 5] = [(0.0, 0.0), (0.1, 0.0), (1.0, 0.0), (3.0, 0.0),
 const SHALLOW_ROUND_TRIPS_MS: [u64; 3] = [2, 20, 80];
 /// By how many points the loss beside TCP may exceed that of two TCP connections there.
 const EXTRA_LOSS_PERCENT: f64 = 8.0;
+/// Limits the time for the paths that are measured one at a time.
+const MOST_ROUNDS_ALONE: usize = 3;
 const CUBIC: &str = "nginx, CUBIC";
 const OURS: &[&str] = &[INSTALLED, PACKAGED];
 
@@ -61,16 +65,34 @@ pub(super) async fn run(args: &Args) -> anyhow::Result<Vec<Report>> {
             ..Shape::default()
         })
     });
-    let shallow = SHALLOW_ROUND_TRIPS_MS.map(Duration::from_millis).map(|rtt| {
-        [Bottleneck::Policer, Bottleneck::ShallowQueue].map(|bottleneck| Shape {
+    let shallow = |bottleneck| {
+        SHALLOW_ROUND_TRIPS_MS.map(Duration::from_millis).map(|rtt| Shape {
             rtt,
             bottleneck,
             ..Shape::default()
         })
-    });
+    };
     let mut all = measure_lines(long, &contenders, args)?;
-    all.extend(measure_lines(shallow, &contenders, args)?);
+    all.extend(measure_lines(shallow(Bottleneck::Policer).map(|shape| [shape]), &contenders, args)?);
+    let args = Args { rounds: args.rounds.min(MOST_ROUNDS_ALONE), ..args.clone() };
+    for shape in shallow(Bottleneck::ShallowQueue) {
+        all.extend(measure_alone(shape, &contenders, &args)?);
+    }
     Ok(all)
+}
+
+/// Measures one program after the other.
+fn measure_alone(shape: Shape, contenders: &[MeasuredProxy], args: &Args) -> anyhow::Result<Vec<Report>> {
+    let mut results = Vec::new();
+    for MeasuredProxy { proxy, .. } in contenders {
+        results.extend(std::thread::scope(|scope| join(scope.spawn(|| measure(proxy, &[shape], args))))?);
+    }
+    let rounds: Vec<_> = contenders.iter().zip(results.iter().map(Vec::as_slice)).collect();
+    Ok(reports(shape, &rounds, args))
+}
+
+fn join<T>(thread: ScopedJoinHandle<'_, anyhow::Result<T>>) -> anyhow::Result<T> {
+    thread.join().ok().context("a measurement has panicked")?
 }
 
 /// Measures all lines at once, and the shapes of each in turn.
@@ -89,9 +111,7 @@ fn measure_lines<const LINES: usize, const SHAPES: usize>(
         });
         let mut all = Vec::new();
         for (shapes, threads) in lines {
-            let results =
-                threads.into_iter().map(|thread| thread.join().ok().context("a measurement has panicked")?);
-            let results = results.collect::<anyhow::Result<Vec<_>>>()?;
+            let results = threads.into_iter().map(join).collect::<anyhow::Result<Vec<_>>>()?;
             for (index, shape) in shapes.into_iter().enumerate() {
                 let rounds: Vec<_> =
                     contenders.iter().zip(results.iter().map(|by_shape| &by_shape[index][..])).collect();
