@@ -206,6 +206,8 @@ impl TolerantCubic {
         // CUBIC would take many seconds to find the window of a much longer route.
         if self.has_settled(now) && self.base_rtt > self.route_rtt * 3 / 2 + LONG_QUEUE {
             self.route_rtt = self.base_rtt;
+            // The base may be of a packet that took the old route in one direction. The rest would look like a queue.
+            self.base_rtt = self.recent.get();
             self.cubic = slow_start(self.window(), now, self.mtu);
         }
     }

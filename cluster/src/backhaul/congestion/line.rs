@@ -194,6 +194,24 @@ impl Flow {
         received as f64 * 8e-6 / seconds as f64
     }
 
+    /// Sends 30 pages of 30 kB a second for this time, and returns how long the slowest has taken.
+    pub(super) async fn slowest_page(&self, seconds: u32) -> Duration {
+        let page = |number| {
+            let Self { sender, receiver } = self.clone();
+            async move {
+                tokio::time::sleep(Duration::from_secs(1) * number / 30).await;
+                let began = Instant::now();
+                let mut stream = sender.open_uni().await.unwrap();
+                stream.write_all(&[0; 30_000]).await.unwrap();
+                stream.finish().unwrap();
+                receiver.accept_uni().await.unwrap().read_to_end(usize::MAX).await.unwrap();
+                began.elapsed()
+            }
+        };
+        let pages: tokio::task::JoinSet<_> = (0..seconds * 30).map(page).collect();
+        pages.join_all().await.into_iter().max().unwrap()
+    }
+
     pub(super) fn loss(&self) -> f64 {
         let path = self.sender.stats().path;
         path.lost_packets as f64 / path.sent_packets as f64

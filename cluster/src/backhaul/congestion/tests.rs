@@ -64,6 +64,19 @@ async fn window_grows_quickly_on_a_route_that_has_just_become_long() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn packet_that_crosses_a_change_of_the_route_does_not_throttle_the_link() {
+    let long = Shape { mbit: 50.0, rtt_ms: 150.0, ..CLEAN };
+    let line = Line::new(Shape { rtt_ms: 20.0, ..long });
+    let flow = connect(&line).await;
+    probe(&flow, 1).await;
+    flow.sender.send_datagram(vec![0; 20].into()).unwrap();
+    tokio::time::sleep(Duration::from_millis(10)).await;
+    line.set(long);
+    let slowest = flow.slowest_page(4).await;
+    assert!(slowest < Duration::from_millis(1_500), "{slowest:?}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn outage_of_an_idle_link_does_not_throttle_it_later() {
     let line = Line::new(CLEAN);
     let flow = connect(&line).await;
