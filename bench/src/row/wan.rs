@@ -186,8 +186,8 @@ async fn round(rig: &Rig, shape: Shape, time: Duration) -> anyhow::Result<Round>
 }
 
 fn reports(shape: Shape, rounds: &[(&MeasuredProxy, &[Round])], args: &Args) -> Vec<Report> {
+    let command = format!("{MBIT} Mbit/s, {REQUESTS_PER_SECOND} requests a second");
     let report = |title, unit, better, value: fn(&Round) -> f64| {
-        let command = format!("{MBIT} Mbit/s, {REQUESTS_PER_SECOND} requests a second");
         let figures = rounds.iter().map(|(of, rounds)| {
             Figure::new(of.name, &of.version, &command, rounds.iter().map(value).collect())
         });
@@ -197,8 +197,14 @@ fn reports(shape: Shape, rounds: &[(&MeasuredProxy, &[Round])], args: &Args) -> 
     let times = |title, value, wanted| {
         report(title, "ms", Better::Lower, value).with_ratios().with_wanted_ratio(CUBIC, wanted)
     };
+    // A median would hide the failures of a single round.
+    let failures = rounds.iter().map(|(of, rounds)| {
+        let sum = rounds.iter().map(|round| round.pages.failed as f64).sum();
+        Figure::new(of.name, &of.version, &command, vec![sum])
+    });
     let failed =
-        report("pages of 30 kB that fail", "pages", Better::Lower, |round| round.pages.failed as f64)
+        Report::new("pages of 30 kB that fail", "pages", Better::Lower, format!("{shape}; in all rounds"))
+            .with(failures.collect(), vec![])
             .with_goal(OURS, 0.0);
     let download =
         report("one download", "Mbit/s", Better::Higher, |round| round.download_mbit).with_ratios();
