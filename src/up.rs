@@ -5,6 +5,7 @@
 
 pub(crate) mod apps;
 mod args;
+mod collectors;
 mod daemon;
 mod demo;
 mod descriptors;

@@ -89,7 +89,7 @@ impl EmbeddedCluster {
                     let faults = TracedFaults::new(&testbed, &otlp)?;
                     let api_proxy = ApiProxy::serve(&testbed, faults.router())?;
                     if !otlp.is_empty() {
-                        super::report::warn_of_collectors(&testbed.describe()).await?;
+                        super::collectors::warn(&testbed.describe()).await?;
                     }
                     return Ok(Self { testbed, faults, _api_proxy: api_proxy });
                 }

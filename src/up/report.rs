@@ -4,7 +4,6 @@ use std::io::Write as _;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
 
 use anyhow::Context as _;
 use serde::{Deserialize, Serialize};
@@ -19,10 +18,7 @@ use super::args::ClusterArgs;
 use crate::ctx::testbed_client;
 use crate::open::{Web, certificate_hint};
 use crate::out::{self, Table, note};
-use crate::telemetry::CollectorReport;
 
-/// How long a start waits for the first answer of a collector.
-const COLLECTOR_TIMEOUT: Duration = Duration::from_secs(3);
 /// The shared address of every testbed.
 const SHARED_ADDRESS: std::net::IpAddr = std::net::IpAddr::V4(std::net::Ipv4Addr::new(203, 0, 113, 1));
 
@@ -172,19 +168,7 @@ pub(super) async fn print(cluster: &ClusterJson, app: Option<&AppName>, json: bo
     } else {
         lines(cluster, web.as_ref(), &program()).iter().try_for_each(|line| out::data(line))?;
     }
-    warn_of_collectors(cluster).await
-}
-
-/// Each node has sent the event of its start by now.
-pub(super) async fn warn_of_collectors(cluster: &ClusterJson) -> anyhow::Result<()> {
-    let client = testbed_client(cluster)?;
-    match CollectorReport::settled(&client, COLLECTOR_TIMEOUT, |status| status.origin != cluster.otlp.grpc)
-        .await
-    {
-        Ok(report) => report.warn(),
-        Err(error) => note(&format!("warning: it is not known whether the collectors get anything: {error}")),
-    }
-    Ok(())
+    super::collectors::warn(cluster).await
 }
 
 /// Names the nodes that serve apps at another port than usual, because that was in use.

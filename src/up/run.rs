@@ -75,7 +75,7 @@ async fn start_and_run(args: RunArgs, dir: &ClusterDir, signals: &mut Signals) -
             NO_CLUSTER
         }
         Started::Ready(cluster, app) => {
-            super::report::warn_of_collectors(&cluster).await?;
+            super::collectors::warn(&cluster).await?;
             let variables = environment(&cluster, app.as_ref(), dir).await?;
             match wait_for(Command::new(&command[0]).args(&command[1..]).envs(variables), signals).await {
                 Ok(code) => code,
