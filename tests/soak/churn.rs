@@ -18,6 +18,8 @@ const SETTLE_TIMEOUT: Duration = Duration::from_secs(90);
 const SPARE_FILES: usize = 6;
 /// The output of destroyed Machines is kept.
 const KEPT_DIRECTORIES: [&str; 1] = ["logs"];
+/// All apps share these. A node writes them with a delay, which can be longer than the first round.
+const DELAYED_PATHS: [&str; 2] = ["events.jsonl", "logs"];
 
 #[derive(Debug, Default)]
 struct Inventory {
@@ -98,6 +100,11 @@ fn destroyed_apps_machines_and_peers_leave_nothing() {
     let cluster = Cluster::up(&["--regions", "iad,lhr", "--no-demo"]);
     // The first app makes a node create what all apps share.
     create_and_destroy(&cluster, 0);
+    for node in cluster.node_names() {
+        for path in DELAYED_PATHS.map(|name| cluster.data_dir(&node).join(name)) {
+            eventually(&format!("{} exists", path.display()), SETTLE_TIMEOUT, || fs::metadata(&path));
+        }
+    }
     let mut before = Inventory::of(&cluster);
     before.names.retain(|name| !name.contains("churn") && !name.contains("app="));
     (1..=rounds).for_each(|round| create_and_destroy(&cluster, round));
