@@ -33,13 +33,14 @@ async fn pages_behind(links: &[LinkRule]) -> (SocketAddr, TestCluster, Vec<Serve
     (cluster.map_shared(0, 80).await, cluster, servers)
 }
 
-/// Requests 30 pages a second. Returns the status and the beginning of the first response that has not the status 200.
-async fn first_unusual(edge: SocketAddr, pages: u32) -> Option<(u16, String)> {
+/// Requests 30 pages a second for 30 s. Returns the status and the beginning of the first response that has not the
+/// status 200.
+async fn first_unusual(edge: SocketAddr) -> Option<(u16, String)> {
     let page = |number| async move {
         sleep(Duration::from_secs(1) * number / 30).await;
         get(edge, "/").await
     };
-    let mut responses: JoinSet<_> = (0..pages).map(page).collect();
+    let mut responses: JoinSet<_> = (0..900).map(page).collect();
     loop {
         let response = responses.join_next().await?.unwrap();
         if response.status != 200 {
@@ -52,13 +53,20 @@ async fn first_unusual(edge: SocketAddr, pages: u32) -> Option<(u16, String)> {
 async fn pages_pass_a_long_link_that_loses_packets() {
     let (edge, _cluster, _servers) =
         pages_behind(&[LinkRule { delay_us: 150_000, loss: 0.03, ..LinkRule::default() }]).await;
-    assert_eq!(timeout(DEADLINE, first_unusual(edge, 240)).await.unwrap(), None);
+    // So few clients never fill a link, however slow the host is. A link that slows down for each loss misses the deadline.
+    let client = |_| async move {
+        for _ in 0..20 {
+            let response = get(edge, "/").await;
+            assert_eq!((response.status, response.text().len()), (200, 30_000));
+        }
+    };
+    timeout(DEADLINE, (0..12).map(client).collect::<JoinSet<_>>().join_all()).await.unwrap();
 }
 
 #[tokio::test]
 async fn full_link_refuses_with_a_code_until_its_clients_have_left() {
     let (edge, _cluster, _servers) = pages_behind(&[narrow()]).await;
-    assert_eq!(first_unusual(edge, 900).await, Some((503, "PL03".to_owned())));
+    assert_eq!(first_unusual(edge).await, Some((503, "PL03".to_owned())));
     timeout(DEADLINE, async { while get(edge, "/").await.status != 200 {} }).await.unwrap();
 }
 
@@ -69,7 +77,7 @@ async fn requests_that_a_link_has_no_room_for_go_to_another_region() {
     let has_refused = || cluster.nodes[1].backhaul.proximity().report()[0].refused_requests > 0;
     let overflow = async {
         while !has_refused() {
-            assert_eq!(first_unusual(edge, 900).await, Some((201, "xxxx".to_owned())));
+            assert_eq!(first_unusual(edge).await, Some((201, "xxxx".to_owned())));
         }
     };
     timeout(DEADLINE, overflow).await.unwrap();
