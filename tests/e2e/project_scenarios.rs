@@ -97,10 +97,11 @@ fn command_ends_when_its_run_is_interrupted_or_killed() {
 fn scenario_adds_breaks_and_removes_a_node() {
     run_with_load();
     let environment = TestEnvironment::new();
-    let scenario = "duration = '16s'
+    // A fault does not wait for a step, so its time is the deadline of `node add`.
+    let scenario = "duration = '36s'
         load = [{ rate = '5/s', expect = { served_from = ['iad'] } }]
         step = [{ at = '0s', run = 'node add --region fra' }]
-        fault = [{ at = '10s', every = '3s', for = '2s', inject = 'duplicate iad fra 100%' }]
+        fault = [{ at = '30s', every = '3s', for = '2s', inject = 'duplicate iad fra 100%' }]
         check = [{ run = 'node drain fra-1' }, { run = 'node remove fra-1 --yes' }]
         expect = { agree_within = '20s' }";
     let output = run(&mut project(&environment, scenario), COMMAND_TIMEOUT).expect_success();

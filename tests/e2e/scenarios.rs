@@ -166,6 +166,8 @@ fn scenario_does_not_replace_an_app_of_a_running_cluster() {
 #[test]
 fn operator_starts_and_stops_a_built_in_scenario_through_the_api() {
     const RUN: &str = "/skein/v1/testbed/scenarios/run";
+    // The test has to see the fault and stop the run within the 5 s that the fault lasts.
+    crate::support::run_alone();
     let cluster = Cluster::up(&["--regions", "iad,lhr"]);
     let start = |scenario: &str| {
         let body = serde_json::json!({ "scenario": scenario }).to_string();
@@ -183,12 +185,13 @@ fn operator_starts_and_stops_a_built_in_scenario_through_the_api() {
     refused(cluster.api("DELETE", RUN), 404, "no scenario is running");
 
     assert_eq!(start("slow-cable").send().unwrap().status, 202);
-    eventually("the fault is injected", TIMEOUT, || if faults() == 1 { Ok(()) } else { Err("no fault") });
+    let run = || cluster.api("GET", RUN).send().unwrap().json();
+    eventually("the fault is injected", TIMEOUT, || if faults() == 1 { Ok(()) } else { Err(run()) });
     refused(start("slow-cable"), 409, "a scenario is running");
     assert_eq!(cluster.api("DELETE", RUN).send().unwrap().status, 202);
 
     eventually("the run has stopped", TIMEOUT, || {
-        let run = cluster.api("GET", RUN).send().unwrap().json();
+        let run = run();
         if run["state"] == "stopped" { Ok(()) } else { Err(run) }
     });
     assert_eq!(faults(), 0);

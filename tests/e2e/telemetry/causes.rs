@@ -140,13 +140,15 @@ fn cold_start_has_no_failed_span_and_links_to_the_start() {
 
 #[test]
 fn scenario_is_a_trace_and_its_failed_expectation_leads_to_a_request() {
-    crate::support::run_with_load();
+    // The run waits only seconds for its spans, and their threads give way to the clusters of other tests.
+    crate::support::run_alone();
     let environment = TestEnvironment::new();
     let collector = Collector::start();
     let file = environment.path().join("scenario.toml");
+    // The first request is the example. It stays in iad, because a killed node loses the spans that it has not sent.
     let scenario = "title = \"Errors\"\nduration = \"4s\"\n\
                     cluster = { regions = [\"iad\", \"lhr\"], latency = \"none\", isolation = \"portable\" }\n\
-                    [[load]]\nrate = \"10/s\"\npath = \"/status/500\"\n\
+                    [[load]]\nrate = \"10/s\"\nfrom = [\"iad\"]\npath = \"/status/500\"\n\
                     [[fault]]\nat = \"1s\"\nfor = \"2s\"\ninject = \"kill lhr-1\"\n";
     fs::write(&file, scenario).unwrap();
     let result =
