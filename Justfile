@@ -8,7 +8,7 @@ static := '-Ctarget-feature=+crt-static --cfg=getrandom_backend="linux_getrandom
 servers := "images:: limits:: lost_server:: https_proxy:: releases::server_ server_network:: public_ports:: restored_cluster_store:: revocation:: anycast:: first_year:: full_disk:: geo_dns:: laptop:: network:: package:: ports:: wildcard:: refusals:: released:: removal:: replacement:: restarts:: telemetry::running_ upgrades::"
 
 # Each of these takes minutes, most of them with the host to itself.
-slow_rigs := "upgrades:: replacement:: replicas:: dependencies::node_with_redis dependencies::python_with_postgres"
+slow_rigs := "first_year:: upgrades:: replacement:: limits:: images::dockerfiles_ replicas:: dependencies::node_with_redis dependencies::python_with_postgres"
 
 [private]
 default:
@@ -60,7 +60,7 @@ ci-suites:
     suite() { cargo test --workspace --locked --no-fail-fast "$@" || status=$?; }
     suite
     suite --test sim --test acceptance -- $(printf -- '--skip %s ' {{ slow_rigs }})
-    suite --test servers -- first_year:: anycast:: full_disk:: geo_dns:: laptop:: ports:: released:: removal:: telemetry:: wildcard::
+    suite --test servers -- anycast:: full_disk:: geo_dns:: laptop:: ports:: released:: removal:: telemetry:: wildcard::
     exit "$status"
 
 # The slow checks that CI leaves out: the fuzz targets compile, all planted bugs are found, and the slow rigs and the soak tests pass.
@@ -72,7 +72,7 @@ test-full:
     done
     [ "${#failed[@]}" -eq 0 ] || { printf 'failed: %s\n' "${failed[@]}" >&2; exit 1; }
 
-# Upgrades and replacements of servers under load, PostgreSQL with replicas, and two further pairs of a client and a database.
+# The first year, upgrades and replacements of servers, limits in QEMU, builds of Dockerfiles, PostgreSQL with replicas, and two further pairs of a client and a database.
 test-slow-rigs:
     .ci/count-tests cargo test --workspace --locked --no-fail-fast --test acceptance --test servers -- {{ slow_rigs }}
 
