@@ -1,8 +1,7 @@
 //! A receiver for traces in the OpenTelemetry protocol (OTLP), over gRPC and HTTP. It keeps a bounded number
 //! of traces in memory.
 //!
-//! The receiver runs on a thread with the lowest priority, because spans arrive in bursts and must not
-//! delay the nodes on the same host.
+//! The receiver has a thread of its own, because spans arrive in bursts and must not delay the launcher's proxies.
 
 mod convert;
 mod serve;
@@ -16,9 +15,6 @@ pub use store::{Store, StoreLimits};
 use tokio::net::TcpListener;
 use tokio::sync::oneshot;
 pub use view::Viewer;
-
-/// The lowest priority of a thread, as a nice value.
-const LOWEST_PRIORITY: i32 = 19;
 
 /// The running receiver. Dropping it stops the receiver.
 #[derive(Debug)]
@@ -65,8 +61,6 @@ impl Collector {
         let receive = move || {
             // Dropped when the thread ends, which closes the channel.
             let _end_guard = end_guard;
-            // If the priority cannot be set, the receiver can delay the nodes.
-            let _costly = rustix::process::setpriority_process(None, LOWEST_PRIORITY);
             let serve = async {
                 let (Ok(grpc), Ok(http)) = (TcpListener::from_std(grpc), TcpListener::from_std(http)) else {
                     return;

@@ -152,7 +152,7 @@ impl CollectorWatch {
 struct BoundConnector {
     app: AppId,
     network: Arc<SetOnce<AppNetwork>>,
-    /// The exporter's own thread has the lowest priority, and must not hold the locks of the edge.
+    /// On a server, the exporter's own thread has the lowest priority, and must not hold the locks of the edge.
     runtime: Handle,
 }
 

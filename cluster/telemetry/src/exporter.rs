@@ -20,6 +20,7 @@ use crate::environment::Environment;
 use crate::forward::{Collectors, Forwarder, Queued, Source, SourceKind};
 use crate::losses::Loss;
 use crate::metrics::{self, Period};
+use crate::priority::Priority;
 use crate::records::{self, Attributes, Span, pair};
 use crate::resource::OwnResource;
 use crate::tracer::LazyProcessor;
@@ -34,6 +35,7 @@ struct ExporterParts {
     resource: Arc<OwnResource>,
     forwarder: Arc<Forwarder>,
     processor: LazyProcessor,
+    priority: Priority,
     takes_spans: Arc<AtomicBool>,
     started_us: u64,
     /// `None` only while this is dropped.
@@ -54,11 +56,12 @@ impl Exporter {
         environment: Environment,
         instance: &str,
         region: Option<&str>,
+        priority: Priority,
     ) -> anyhow::Result<Self> {
         let runtime = Builder::new_multi_thread()
             .worker_threads(1)
             .thread_name("telemetry")
-            .on_thread_start(crate::priority::lower_own)
+            .on_thread_start(move || priority.apply_to_this_thread())
             .enable_all()
             .build()
             .context("start the runtime for telemetry")?;
@@ -67,6 +70,7 @@ impl Exporter {
             resource: Arc::new(OwnResource::new(environment.resource.clone(), instance, region)),
             environment,
             processor: LazyProcessor::default(),
+            priority,
             takes_spans: Arc::default(),
             started_us: skein_events::now_us(),
             runtime: Some(runtime),
@@ -83,7 +87,7 @@ impl Exporter {
     fn follow_collectors(&self) -> anyhow::Result<()> {
         let ExporterParts { environment, resource, forwarder, processor, takes_spans, .. } = &*self.0;
         if self.takes(Signal::Traces) {
-            processor.start(&environment.traces, forwarder, resource)?;
+            processor.start(&environment.traces, forwarder, resource, self.0.priority)?;
         }
         takes_spans.store(self.takes(Signal::Traces), Ordering::Relaxed);
         Ok(())

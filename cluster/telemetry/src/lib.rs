@@ -49,6 +49,7 @@ pub use forward::Collectors;
 use line_limit::LineLimit;
 use log_queue::LogQueue;
 use machine_logs::MachineLogs;
+pub use priority::Priority;
 pub use receiver::{MACHINE_HEADER, Receiver, Sender, Senders};
 pub use records::{Span, SpanKind};
 
@@ -94,6 +95,8 @@ pub struct TelemetryConfig {
     pub otlp_logs: bool,
     /// Whether the log has a line for each request.
     pub access_log: bool,
+    /// The priority of the threads that export.
+    pub priority: Priority,
 }
 
 /// Owns the exporter. [`Telemetry::shutdown`] sends the remaining spans, and dropping it writes the remaining log lines.
@@ -126,7 +129,7 @@ pub fn init(config: &TelemetryConfig) -> anyhow::Result<Telemetry> {
         environment.logs.collectors.clear();
     }
     let warnings = std::mem::take(&mut environment.warnings);
-    let exporter = Exporter::start(environment, &config.node, Some(&config.region))?;
+    let exporter = Exporter::start(environment, &config.node, Some(&config.region), config.priority)?;
     tracing_subscriber::registry()
         .with(logs)
         .with(spans(&exporter)?)
@@ -142,7 +145,7 @@ pub fn init(config: &TelemetryConfig) -> anyhow::Result<Telemetry> {
 /// # Errors
 /// When the address of a collector is not valid, or no thread can be started.
 pub fn exporter(instance: &str, otlp: &[String]) -> anyhow::Result<Exporter> {
-    Exporter::start(environment(otlp)?, instance, None)
+    Exporter::start(environment(otlp)?, instance, None, Priority::Normal)
 }
 
 /// Reads a filter. A directive that begins with one of [`RELEASED_PATHS`] also applies to the present path.

@@ -26,6 +26,7 @@ use tokio::sync::Mutex;
 use crate::environment::shortened;
 use crate::forward::{Collectors, Forwarder, Queued, Source, SourceKind};
 use crate::losses::Loss;
+use crate::priority::Priority;
 use crate::resource::OwnResource;
 
 tokio::task_local! {
@@ -53,6 +54,7 @@ pub(super) struct Spans {
     forwarder: Arc<Forwarder>,
     resource: Arc<OwnResource>,
     max_value_length: usize,
+    priority: Priority,
     /// The spans that wait in the SDK's processor.
     pub(super) waiting: Arc<AtomicUsize>,
 }
@@ -62,13 +64,21 @@ impl Spans {
         forwarder: Arc<Forwarder>,
         resource: Arc<OwnResource>,
         max_value_length: usize,
+        priority: Priority,
     ) -> Result<Self, ExporterBuildError> {
         let builder =
             otlp::SpanExporter::builder().with_http().with_http_client(QueueClient(Arc::clone(&forwarder)));
         // Without these, the exporter would read the variables of one collector.
         let exporter =
             builder.with_endpoint("http://queue.invalid").with_protocol(Protocol::HttpBinary).build()?;
-        Ok(Self { exporter: exporter.into(), forwarder, resource, max_value_length, waiting: Arc::default() })
+        Ok(Self {
+            exporter: exporter.into(),
+            forwarder,
+            resource,
+            max_value_length,
+            priority,
+            waiting: Arc::default(),
+        })
     }
 
     /// The SDK has no limit for the length of values.
@@ -87,7 +97,7 @@ impl Spans {
 impl SpanExporter for Spans {
     async fn export(&self, spans: Vec<SpanData>) -> OTelSdkResult {
         // This is the thread of the SDK's processor, which has no hook for its start.
-        crate::priority::lower_own();
+        self.priority.apply_to_this_thread();
         self.waiting.fetch_sub(spans.len(), Ordering::Relaxed);
         let mut by_app: BTreeMap<Option<String>, Vec<SpanData>> = BTreeMap::new();
         for mut span in spans {

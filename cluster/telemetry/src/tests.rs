@@ -13,6 +13,7 @@ fn config(log: &str) -> TelemetryConfig {
         log_format: LogFormat::Text,
         otlp_logs: true,
         access_log: false,
+        priority: Priority::Normal,
         node: "iad-1".into(),
         region: "iad".into(),
         otlp: Vec::new(),
@@ -20,7 +21,7 @@ fn config(log: &str) -> TelemetryConfig {
 }
 
 fn start(environment: &Environment) -> Exporter {
-    Exporter::start(environment.clone(), "iad-1", Some("iad")).unwrap()
+    Exporter::start(environment.clone(), "iad-1", Some("iad"), Priority::Normal).unwrap()
 }
 
 fn stop(exporter: &Exporter) {
@@ -287,4 +288,14 @@ fn span_of_the_proxy_arrives_or_is_counted() {
         counters.ends_with(&format!("reason=\"queue\"}} {}\n", 1_000 - arrived)),
         "{arrived}: {counters}"
     );
+}
+
+#[test]
+fn thread_of_the_exporter_has_the_lowest_priority_only_if_it_is_asked_for() {
+    let nice = || rustix::process::getpriority_process(None).unwrap();
+    for (priority, expected) in [(Priority::Normal, nice()), (Priority::Lowest, 19)] {
+        let exporter = Exporter::start(environment(&[]).unwrap(), "iad-1", None, priority).unwrap();
+        let task = exporter.runtime().spawn(async move { nice() });
+        assert_eq!(exporter.runtime().block_on(task).unwrap(), expected, "{priority:?}");
+    }
 }

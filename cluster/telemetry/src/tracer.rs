@@ -15,6 +15,7 @@ use skein_otlp::Signal;
 use crate::environment::SignalSettings;
 use crate::forward::Forwarder;
 use crate::losses::Loss;
+use crate::priority::Priority;
 use crate::resource::OwnResource;
 use crate::span_export::Spans;
 
@@ -47,8 +48,10 @@ impl LazyProcessor {
         settings: &SignalSettings,
         forwarder: &Arc<Forwarder>,
         resource: &Arc<OwnResource>,
+        priority: Priority,
     ) -> anyhow::Result<()> {
-        let spans = Spans::new(Arc::clone(forwarder), Arc::clone(resource), settings.max_value_length)?;
+        let spans =
+            Spans::new(Arc::clone(forwarder), Arc::clone(resource), settings.max_value_length, priority)?;
         let batches = BatchConfigBuilder::default()
             .with_scheduled_delay(settings.batch_delay)
             .with_max_export_batch_size(settings.batch_size)

@@ -11,7 +11,7 @@ use skein_descriptors as descriptors;
 use skein_model::RegionCode;
 use skein_model::region::Regions;
 use skein_storage::store::Store;
-use skein_telemetry::{Telemetry, TelemetryConfig};
+use skein_telemetry::{Priority, Telemetry, TelemetryConfig};
 use socket_keeper::KeptSockets;
 
 use super::sockets::Ports;
@@ -90,6 +90,7 @@ impl Prepared {
             otlp: config.otlp.clone(),
             otlp_logs: config.otlp_logs,
             access_log: config.access_log,
+            priority: if config.testbed.is_some() { Priority::Normal } else { Priority::Lowest },
         })?;
         tracing::info!(node = %name, %number, %region, descriptors = descriptors::limit(), "node starts");
         if self.released {
