@@ -112,7 +112,7 @@ function runElements({ scenario, title, seed }) {
 /** The state of a run in words, with its class. */
 function status(run) {
   if (run.state === "preparing") return ["Preparing…", "off"];
-  if (run.state === "running") return [`Running: ${run.seconds.length} of ${Math.round(run.length_ms / 1_000)} s`, "off"];
+  if (run.state === "running") return [`Running: ${run.seconds.length} of ${Math.max(run.seconds.length, Math.round(run.length_ms / 1_000))} s`, "off"];
   if (run.state === "stopped") return ["Stopped. The faults of the scenario are healed.", "off"];
   if (run.state === "error") return [`✗ No verdict: ${run.error}`, "bad"];
   return OUTCOMES[run.outcome];

@@ -11,7 +11,7 @@ use super::schedule::{LEAD, Schedule};
 use crate::fault::Fault;
 use crate::inventory::ALL;
 use crate::place::{self, OUTSIDE};
-use crate::scenario::{Scenario, TimedFault};
+use crate::scenario::{Order, Scenario, TimedFault};
 
 const FAULTS_PER_RUN: usize = 5;
 /// The least duration of a fault, unless the scenario waits longer for an answer.
@@ -145,7 +145,12 @@ impl Drawer {
                 Some(_) | None => schedule.next_free(),
             };
             let lasts = self.shortest + Duration::from_secs(self.rng.below(3) as u64);
-            schedule.0.push(TimedFault { at, lasts: (!fault.is_momentary()).then_some(lasts), fault });
+            schedule.0.push(TimedFault {
+                at,
+                order: Order::default(),
+                lasts: (!fault.is_momentary()).then_some(lasts),
+                fault,
+            });
         }
         schedule
     }

@@ -39,7 +39,7 @@ impl Bounds {
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct Schedule(pub Vec<TimedFault>);
 
-fn time_text(time: Duration) -> String {
+pub(super) fn time_text(time: Duration) -> String {
     Millis(time.as_millis() as u64).to_string()
 }
 
@@ -69,7 +69,7 @@ impl Schedule {
         table.remove("fault");
         table.insert("duration".into(), time_text(self.duration(bounds)).into());
         let mut text = table.to_string();
-        for TimedFault { at, lasts, fault } in &self.0 {
+        for TimedFault { at, lasts, fault, .. } in &self.0 {
             text += &format!("\n[[fault]]\nat = \"{}\"\n", time_text(*at));
             text.extend(lasts.map(|lasts| format!("for = \"{}\"\n", time_text(lasts))));
             text += &format!("inject = {}\n", toml::Value::from(fault.to_string()));

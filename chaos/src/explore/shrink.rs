@@ -82,11 +82,13 @@ fn compact(faults: Vec<TimedFault>) -> Schedule {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::scenario::Order;
 
     /// Shrinks six faults of 4 s, for an app that fails if each of `causes` lasts 2 s.
     fn shrunk(causes: &[&str]) -> Schedule {
         let fault = |(name, number): (char, u64)| TimedFault {
             at: Duration::from_secs(number * 10),
+            order: Order::default(),
             lasts: Some(Duration::from_secs(4)),
             fault: format!("hang {name}").parse().unwrap(),
         };

@@ -8,7 +8,8 @@ use skein_api_types::apps::CreateApp;
 use skein_api_types::secrets::SetSecret;
 use skein_model::AppName;
 use skein_model::invariants::{Verdict, acknowledged_write_is_kept};
-use tokio::time::Instant;
+
+use super::clock::RunClock;
 
 /// The maximum number of writes. An app has 256 secrets at most.
 const MAX_WRITES: u32 = 200;
@@ -28,20 +29,19 @@ pub(super) async fn make_app(client: &Client, app: &AppName) -> Result<(), CallE
     client.with_timeout(TIMEOUT).create_app(&request).ignore_body().await
 }
 
-/// Sets secrets of the app, at most one in each `interval`, until the run is `duration` old.
+/// Sets secrets of the app, at most one in each `interval`, until the load ends. That lasts at least `duration`.
 /// Returns the names of those that the API acknowledged.
 pub(super) async fn write(
     client: Client,
     app: AppName,
-    began: Instant,
+    clock: RunClock,
     duration: Duration,
     interval: Duration,
 ) -> BTreeSet<String> {
     let interval = interval.max(duration / MAX_WRITES);
     let mut acknowledged = BTreeSet::new();
     for number in 1..=MAX_WRITES {
-        tokio::time::sleep_until(began + interval * number).await;
-        if began.elapsed() >= duration {
+        if !clock.reach(interval * number).await || clock.is_over_at(clock.elapsed()) {
             break;
         }
         let name = format!("WRITE_{number}");

@@ -3,8 +3,8 @@
 use skein_api_client::Client;
 use skein_api_types::ClusterJson;
 use skein_model::AppName;
-use tokio::time::Instant;
 
+use super::clock::RunClock;
 use super::own_command::Shell;
 use super::step::{Commands, Runner};
 use super::target::Targets;
@@ -51,18 +51,22 @@ pub(super) struct Context<'a> {
     pub(super) scenario: &'a Scenario,
     pub(super) options: RunOptions,
     pub(super) targets: Targets,
-    /// When the load began.
-    pub(super) began: Instant,
+    pub(super) clock: RunClock,
+}
+
+impl RunOptions {
+    pub(super) fn commands(&self, client: &Client) -> Commands {
+        Commands {
+            runner: self.runner.clone(),
+            shell: self.shell.clone(),
+            client: client.clone(),
+            seed: self.seed,
+        }
+    }
 }
 
 impl Context<'_> {
     pub(super) fn commands(&self) -> Commands {
-        Commands {
-            runner: self.options.runner.clone(),
-            shell: self.options.shell.clone(),
-            client: self.client.clone(),
-            seed: self.options.seed,
-            duration: self.scenario.duration,
-        }
+        self.options.commands(&self.client)
     }
 }

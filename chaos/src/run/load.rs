@@ -7,9 +7,9 @@ use skein_model::Random as _;
 use skein_model::random::Seed;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
-use tokio::time::Instant;
 
 use super::client::Client;
+use super::clock::RunClock;
 use super::target::Targets;
 use super::traffic::Finished;
 use super::{RunError, explain};
@@ -19,14 +19,15 @@ use crate::scenario::Load;
 const MAX_WAITING: usize = 5_000;
 
 /// When the requests of a load are sent.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone)]
 pub(super) struct Schedule {
     /// The index of the load.
     pub(super) load: usize,
-    pub(super) began: Instant,
+    pub(super) clock: RunClock,
     pub(super) rate: f64,
     pub(super) start: Duration,
-    pub(super) end: Duration,
+    /// `None` if it lasts as long as the run.
+    pub(super) end: Option<Duration>,
 }
 
 /// Sets up the clients of each load, in order, one for each of its regions.
@@ -58,12 +59,15 @@ pub(super) async fn send_all(
     api: Option<skein_api_client::Client>,
     finished: mpsc::Sender<Finished>,
 ) {
-    let Schedule { load, began, rate, start, end } = schedule;
+    let Schedule { load, clock, rate, start, end } = schedule;
     let mut waiting = JoinSet::new();
     for number in 0_u64.. {
         let due = start + Duration::from_secs_f64((number as f64 + random.fraction()) / rate);
-        let Some(client) = clients.get(random.below(clients.len())).filter(|_| due < end) else { break };
-        tokio::time::sleep_until(began + due).await;
+        let client = &clients[random.below(clients.len())];
+        if end.is_some_and(|end| due >= end) || !clock.reach(due).await {
+            break;
+        }
+
         while waiting.try_join_next().is_some() {}
         if waiting.len() >= MAX_WAITING {
             // The receiver no longer exists after the run was interrupted.
@@ -84,4 +88,8 @@ pub(super) async fn send_all(
         });
     }
     while waiting.join_next().await.is_some() {}
+    // At a low rate, the last request is long before the end, for which others may wait.
+    if let Some(end) = end {
+        clock.reach(end).await;
+    }
 }

@@ -1,11 +1,13 @@
 //! Runs a scenario on a cluster: sends its load, injects its faults at their times, and observes.
 //!
-//! `state` holds what was observed, and changes it in synchronous functions. The other files observe and act: the main
-//! loop (`timeline`), the clients of the load (`client`, `load`), the nodes' reports (`observe`), the faults
-//! (`inject`), the commands (`step`), and the checks after the load (`checks`).
+//! `state` holds what was observed, and changes it in synchronous functions. `agenda` decides what begins when. The
+//! other files observe and act: the main loop (`timeline`), the clients of the load (`client`, `load`), the nodes'
+//! reports (`observe`), the faults (`inject`), the commands (`step`), and the checks after the load (`checks`).
 
+mod agenda;
 mod checks;
 mod client;
+mod clock;
 mod cluster_store;
 mod context;
 mod counts;
@@ -42,6 +44,7 @@ pub use step::Runner;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
+use self::clock::RunClock;
 use self::context::Context;
 use self::state::RunState;
 use self::target::Targets;
@@ -82,21 +85,22 @@ pub async fn run(
     // The first observation, with which later ones are compared.
     state.on_observation(observe::observe_once(&client, &cluster.nodes, Instant::now()).await);
 
-    let mut context = Context { client, cluster, scenario, options, targets, began: Instant::now() };
+    let mut context = Context { client, cluster, scenario, options, targets, clock: RunClock::start() };
+    let began = context.clock.began;
     let began_us = skein_events::now_us();
     let mut cluster_store_writer = JoinSet::new();
     cluster_store_writer.spawn(cluster_store::write(
         context.client.clone(),
         context.options.scratch_app.clone(),
-        context.began,
+        context.clock.clone(),
         scenario.duration,
         pace.write_interval,
     ));
     timeline::play(&context, &mut workloads, clients, &mut state, display).await;
     let workloads =
-        join_all(workloads.into_iter().map(|workload| workload.finish(context.began, &state.regions))).await;
+        join_all(workloads.into_iter().map(|workload| workload.finish(began, &state.regions))).await;
 
-    let at = context.began.elapsed();
+    let at = began.elapsed();
     logs.add_new_nodes(&context.client.testbed().await?.nodes);
     let counts = counts::results(&scenario.expect.counts, &state.metric_rises, &logs)?;
     context.targets.update_machines(&context.client, &scenario.loads).await?;
@@ -133,8 +137,9 @@ fn record(
     writes: Option<Writes>,
     counts: Vec<Option<u64>>,
 ) -> RunRecord {
-    let Context { cluster, scenario, options, .. } = context;
-    let (traffic, loads) = state.end(scenario);
+    let Context { cluster, scenario, options, clock, .. } = context;
+    let length = clock.known_end().expect("invariant: nothing waits after the run");
+    let (traffic, loads) = state.end(scenario, length);
     let mut record = RunRecord {
         scenario: options.scenario,
         title: scenario.title.clone(),
@@ -142,7 +147,7 @@ fn record(
         repeat: options.repeat,
         began: (options.time_text)(options.began_ms),
         nodes: cluster.nodes.iter().map(|node| node.name.clone()).collect(),
-        length_ms: millis(scenario.duration),
+        length_ms: millis(length),
         expect: scenario.expect.clone(),
         timeline: state.timeline,
         faults: state.faults,

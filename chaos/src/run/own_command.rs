@@ -58,10 +58,11 @@ fn check_exit(code: i32) -> Result<(), CommandError> {
 }
 
 impl Shell {
+    /// Runs a line until it ends, or until `expired` completes.
     pub(super) async fn run(
         &self,
         line: &str,
-        timeout: Duration,
+        expired: impl Future<Output = ()>,
         output: &mut String,
     ) -> Result<(), CommandError> {
         let mut command = Command::new("/proc/self/exe");
@@ -70,10 +71,13 @@ impl Shell {
         let stdin = child.stdin.take();
         let stdout = child.stdout.take().expect("invariant: the output is piped");
         let ending = async {
-            let in_time = tokio::time::timeout(timeout, child.wait()).await;
+            let in_time = tokio::select! {
+                status = child.wait() => Ok(status),
+                () = expired => Err(CommandError::TimedOut),
+            };
             drop(stdin);
             let status = child.wait().await?;
-            in_time.map_err(|_| CommandError::TimedOut)??;
+            in_time??;
             check_exit(status.code().unwrap_or(1))
         };
         let (result, tail) = tokio::join!(ending, read_tail(stdout));

@@ -24,6 +24,9 @@ use crate::record::{
 use crate::scenario::{Load, Scenario, Step, StepRole};
 use crate::units::seconds;
 
+/// How long the nodes are observed after the load while they disagree, to find out when they agree again.
+const LONGEST_DISAGREEMENT: Duration = Duration::from_secs(20);
+
 /// The observations of a run so far.
 #[derive(Debug)]
 pub(super) struct RunState {
@@ -231,9 +234,11 @@ impl RunState {
         same.map(|(node, _)| node).collect()
     }
 
-    /// Whether the nodes still have to agree after the last healing.
-    pub(super) fn awaits_agreement(&self) -> bool {
-        self.healed.is_some()
+    /// Whether the nodes still have to agree after the last healing, and still have time for it.
+    pub(super) fn awaits_agreement(&self, at: Duration, end_of_load: Duration) -> bool {
+        let deadline =
+            |healed: Duration| (healed + self.agree_within).max(end_of_load + LONGEST_DISAGREEMENT);
+        self.healed.is_some_and(|healed| at <= deadline(healed))
     }
 
     /// Begins the injection of a fault. Returns its index.
@@ -473,24 +478,26 @@ impl RunState {
         entry
     }
 
-    /// Ends the observation. Returns the summary of all requests, and that of each load.
-    pub(super) fn end(&mut self, scenario: &Scenario) -> (Traffic, Vec<LoadRecord>) {
+    /// Ends the observation. Returns the summary of all requests, and that of each load. `length` is how long the
+    /// load has lasted.
+    pub(super) fn end(&mut self, scenario: &Scenario, length: Duration) -> (Traffic, Vec<LoadRecord>) {
         self.end_agreement(None);
         let record = |(index, (load, traffic)): (usize, (&Load, TrafficLog))| LoadRecord {
             name: load
+                .order
                 .name
                 .clone()
                 .unwrap_or_else(|| format!("load {} ({} {})", index + 1, load.method, load.path)),
             writes: !load.is_safe(),
             expect: load.expect.clone(),
-            traffic: traffic.into_traffic(scenario.duration, &load.expect),
+            traffic: traffic.into_traffic(length, &load.expect),
         };
         let loads: Vec<LoadRecord> =
             scenario.loads.iter().zip(self.traffic_of_loads.drain(..)).enumerate().map(record).collect();
         let traffic = Traffic {
             answers: std::mem::take(&mut self.answers),
             failing_at_end: loads.iter().find_map(|load| load.traffic.failing_at_end.clone()),
-            ..std::mem::take(&mut self.traffic).into_traffic(scenario.duration, &scenario.expect)
+            ..std::mem::take(&mut self.traffic).into_traffic(length, &scenario.expect)
         };
         (traffic, loads)
     }

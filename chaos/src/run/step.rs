@@ -10,15 +10,17 @@ use skein_model::random::Seed;
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio_util::sync::CancellationToken;
 
+use super::clock::RunClock;
 use super::own_command::{self, CommandError, Shell};
 use crate::error::ChaosError;
-use crate::scenario::{Command, Step, StepRole};
+use crate::scenario::{Command, Step};
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a command of the user may go on after the end of the load. A load generator that runs as long as the
 /// scenario needs that time to start and to finish.
-const GRACE: Duration = Duration::from_secs(10);
-const CHECK_TIMEOUT: Duration = Duration::from_secs(60);
+pub(super) const GRACE: Duration = Duration::from_secs(10);
+/// The default time limit of a command that the run waits for, such as a check.
+pub(super) const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Runs a command of `skein`, given as words, until it ends or is cancelled. It may block the thread. `deploy APP`
 /// deploys an app that the scenario describes.
@@ -55,8 +57,31 @@ pub(super) struct Commands {
     pub(super) shell: Option<Shell>,
     pub(super) client: Client,
     pub(super) seed: u64,
-    /// The duration of the scenario.
-    pub(super) duration: Duration,
+}
+
+/// When a command of the user is killed.
+#[derive(Debug, Clone)]
+pub(super) enum TimeLimit {
+    Fixed(Duration),
+    /// [`GRACE`] after the end of the load.
+    AfterLoad(RunClock),
+}
+
+impl TimeLimit {
+    /// The time that is left, if that is known.
+    fn remaining(&self) -> Option<Duration> {
+        match self {
+            Self::Fixed(timeout) => Some(*timeout),
+            Self::AfterLoad(clock) => Some((clock.known_end()? + GRACE).saturating_sub(clock.elapsed())),
+        }
+    }
+
+    async fn expired(&self) {
+        match self {
+            Self::Fixed(timeout) => tokio::time::sleep(*timeout).await,
+            Self::AfterLoad(clock) => tokio::time::sleep_until(clock.began + clock.end().await + GRACE).await,
+        }
+    }
 }
 
 /// How a step has ended.
@@ -70,14 +95,17 @@ pub(super) struct StepResult {
 
 impl Commands {
     /// Runs the command of a step as often as the step says, until all have ended. The first failure cancels the others.
-    pub(super) async fn run_step(self, step: Step) -> StepResult {
+    /// `default_limit` applies if the step sets none.
+    pub(super) async fn run_step(self, step: Step, default_limit: TimeLimit) -> StepResult {
+        let limit = step.killed_after.or(step.within).map_or(default_limit, TimeLimit::Fixed);
         let mut running = JoinSet::new();
         for number in 1..=step.times {
             let commands = self.clone();
             let step = step.clone();
+            let limit = limit.clone();
             running.spawn(async move {
                 let mut output = String::new();
-                (commands.run(&step, number, &mut output).await, output)
+                (commands.run(&step, number, &limit, &mut output).await, output)
             });
         }
         let mut all = StepResult::default();
@@ -96,22 +124,22 @@ impl Commands {
         all
     }
 
-    async fn run(&self, step: &Step, number: u32, output: &mut String) -> Result<(), CommandError> {
+    async fn run(
+        &self,
+        step: &Step,
+        number: u32,
+        limit: &TimeLimit,
+        output: &mut String,
+    ) -> Result<(), CommandError> {
         let numbered = |text: &String| text.replace("{n}", &number.to_string());
         // `{n}` can be part of a script, as in `${n}`.
         let own_text = |text: &String| if step.times > 1 { numbered(text) } else { text.clone() };
-        let default = if step.role == StepRole::Check {
-            CHECK_TIMEOUT
-        } else {
-            self.duration.saturating_sub(step.at) + GRACE
-        };
-        let timeout = step.killed_after.or(step.within).unwrap_or(default);
         let client = &self.client;
         let words = match &step.command {
             Command::Shell(line) => {
                 let shell =
                     self.shell.as_ref().ok_or(ChaosError::Invalid("this run has no access to the host"))?;
-                return shell.run(&own_text(line), timeout, output).await;
+                return shell.run(&own_text(line), limit.expired(), output).await;
             }
             Command::Exec { machines, words } => {
                 let rng = Seed::new(self.seed).child(&format!("step {number} at {:?}", step.at));
@@ -119,7 +147,7 @@ impl Commands {
                     client,
                     machines,
                     words.iter().map(own_text).collect(),
-                    timeout,
+                    limit.remaining().unwrap_or(Duration::MAX),
                     rng,
                     output,
                 )
@@ -180,6 +208,7 @@ fn no_machines(app: &AppName, region: Option<String>) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::scenario::{Order, StepRole};
 
     #[test]
     fn command_that_must_fail_is_judged_by_its_error() {
@@ -200,6 +229,7 @@ mod tests {
         let words = ["apps", "a{n}"].map(str::to_owned).to_vec();
         let step = Step {
             at: Duration::ZERO,
+            order: Order::default(),
             command: Command::Other(words),
             times: 3,
             role: StepRole::Step,
@@ -208,8 +238,8 @@ mod tests {
             within: None,
         };
         let client = Client::internal("", "");
-        let commands = Commands { runner, shell: None, client, seed: 1, duration: Duration::ZERO };
-        assert_eq!(commands.run_step(step).await.problem, None);
+        let commands = Commands { runner, shell: None, client, seed: 1 };
+        assert_eq!(commands.run_step(step, TimeLimit::Fixed(TIMEOUT)).await.problem, None);
         let mut numbers: Vec<String> = numbers.try_iter().collect();
         numbers.sort_unstable();
         assert_eq!(numbers, ["a1", "a2", "a3"]);

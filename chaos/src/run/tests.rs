@@ -145,7 +145,7 @@ impl Observed {
     }
 
     fn end(mut self) -> RunRecord {
-        let (traffic, loads) = self.state.end(&self.scenario);
+        let (traffic, loads) = self.state.end(&self.scenario, self.scenario.duration);
         let count = |expected: &ExpectedCount| match &expected.counted {
             Counted::Metric(name) => self.state.metric_rises.of(name),
             Counted::Log(_) => Some(0),

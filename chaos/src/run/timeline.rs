@@ -2,7 +2,6 @@
 //! state what all of them report.
 
 use std::cell::RefCell;
-use std::cmp::Reverse;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,35 +10,29 @@ use futures_util::future::join_all;
 use skein_model::Random as _;
 use skein_model::random::Seed;
 use tokio::sync::mpsc;
-use tokio::task::JoinSet;
+use tokio::task::{JoinError, JoinSet};
 use tokio::time::Instant;
 
+use super::agenda::{Agenda, Due, EntryId, Planned};
 use super::client::Client;
 use super::load::{self, Schedule};
 use super::pace::Pace;
 use super::state::RunState;
+use super::step::TimeLimit;
 use super::traffic::{Explained, FailureRef, Finished};
 use super::workload::WorkloadRun;
 use super::{Context, RunProgress, explain, inject, observe, step};
 use crate::fault::ActiveJson;
 use crate::record::TimelineEntry;
-use crate::scenario::{Step, TimedFault};
+use crate::scenario::{Load, Step, TimedFault};
 
-/// How long the nodes are observed after the load while they disagree, to find out when they agree again.
-const LONGEST_DISAGREEMENT: Duration = Duration::from_secs(20);
-
-/// The results of tasks, which change the state of the run.
+/// The results of tasks, which change the state of the run. The indexes are those of the record.
 enum Event {
-    Injected(usize, Result<ActiveJson, String>),
-    Healed(usize, Result<(), String>),
-    StepEnded(usize, step::StepResult),
+    Injected { id: EntryId, index: usize, heals_at: Instant, result: Result<ActiveJson, String> },
+    Healed { id: EntryId, index: usize, result: Result<(), String> },
+    StepEnded { id: EntryId, index: usize, result: step::StepResult },
+    LoadEnded(EntryId),
     Explained(FailureRef, Explained),
-}
-
-/// The next thing on the time line of the scenario.
-enum Planned<'a> {
-    Fault(&'a TimedFault),
-    Step(&'a Step),
 }
 
 /// Carries out the scenario. Returns when the load, the faults and the commands are over, and the nodes agree
@@ -51,62 +44,57 @@ pub(super) async fn play(
     state: &mut RunState,
     display: &mut dyn FnMut(RunProgress),
 ) {
-    let began = context.began;
-    let (_load_tasks, mut finished) = start_load(context, clients);
+    let clock = &context.clock;
+    let began = clock.began;
     let (observation_sender, mut observations) = mpsc::channel(4);
     let mut observers = JoinSet::new();
     let pace = Pace::of(context.cluster.nodes.len());
     observers.spawn(observe::observe(context.client.clone(), pace, began, observation_sender));
 
-    let mut timeline = Timeline::new(context);
+    let (request_sender, mut requests) = mpsc::channel(1_024);
+    let mut timeline = Timeline::new(context, clients, request_sender);
     let mut seconds = tokio::time::interval_at(began + Duration::from_secs(1), Duration::from_secs(1));
-    let mut load_is_over = false;
     let operations = RefCell::new(Vec::new());
     let report = |took| operations.borrow_mut().push(took);
-    let playing = workloads
-        .iter_mut()
-        .map(|workload| workload.play(began, context.scenario.duration, context.options.seed, &report));
+    let playing = workloads.iter_mut().map(|workload| workload.play(clock, context.options.seed, &report));
     let mut playing = pin!(join_all(playing));
     let mut workloads_are_over = false;
+
     loop {
-        let is_late = began.elapsed() > context.scenario.duration + LONGEST_DISAGREEMENT;
+        let is_sending = timeline.unfinished_loads > 0 || !requests.is_empty() || !workloads_are_over;
         // Loads that are commands may end early, and the app still gets its time to recover before the checks.
-        let has_lasted = !context.scenario.loads.is_empty() || began.elapsed() >= context.scenario.duration;
-        if has_lasted
-            && load_is_over
-            && workloads_are_over
-            && timeline.is_over()
-            && (is_late || !state.awaits_agreement())
+        let has_lasted = !context.scenario.loads.is_empty() || clock.is_over_at(clock.elapsed());
+        let awaits_agreement = |end| state.awaits_agreement(clock.elapsed(), end);
+        if has_lasted && !is_sending && timeline.is_over() && !clock.known_end().is_none_or(awaits_agreement)
         {
             return;
         }
+
         let entries: Vec<TimelineEntry> = tokio::select! {
             () = sleep_until(timeline.next_at()) => timeline.begin_next(state).into_iter().collect(),
             Some(observation) = observations.recv() => state.on_observation(observation),
-            request = finished.recv(), if !load_is_over => {
-                match request {
-                    Some(request) => timeline.on_request(state, request),
-                    None => load_is_over = true,
-                }
+            Some(request) = requests.recv() => {
+                timeline.on_request(state, request);
                 Vec::new()
             }
             _ = &mut playing, if !workloads_are_over => {
                 workloads_are_over = true;
                 Vec::new()
             }
-            _ = seconds.tick(), if !load_is_over || !workloads_are_over => {
-                operations.take().into_iter().for_each(|took| state.traffic.on_operation(took));
+            _ = seconds.tick(), if is_sending => {
+                for took in operations.take() {
+                    state.traffic.on_operation(took);
+                }
                 let at = began.elapsed().as_secs();
                 let traffic = state.traffic.take_recent();
                 display(RunProgress::Second { at, traffic });
                 Vec::new()
             }
-            Some(Ok(event)) = timeline.tasks.join_next() => timeline.apply(state, event).into_iter().collect(),
-            Some(Ok(event)) = timeline.explanations.join_next() => {
-                timeline.apply(state, event).into_iter().collect()
-            }
+            Some(joined) = timeline.tasks.join_next() => timeline.apply(state, joined).into_iter().collect(),
         };
-        entries.into_iter().for_each(|entry| display(RunProgress::TimelineEntry(entry)));
+        for entry in entries {
+            display(RunProgress::TimelineEntry(entry));
+        }
     }
 }
 
@@ -117,86 +105,107 @@ pub(super) async fn run_checks(
     display: &mut dyn FnMut(RunProgress),
 ) {
     for check in &context.scenario.checks {
-        let (index, entry) = state.on_step(context.began.elapsed(), check);
+        let (index, entry) = state.on_step(context.clock.elapsed(), check);
         display(RunProgress::TimelineEntry(entry));
-        let result = context.commands().run_step(check.clone()).await;
-        if let Some(entry) = state.on_step_ended(index, context.began.elapsed(), result) {
+        let result = context.commands().run_step(check.clone(), TimeLimit::Fixed(step::TIMEOUT)).await;
+        if let Some(entry) = state.on_step_ended(index, context.clock.elapsed(), result) {
             display(RunProgress::TimelineEntry(entry));
         }
     }
 }
 
-/// Starts to send all loads. The receiver gets each request that has ended, and is closed after the last one.
-fn start_load(
-    context: &Context<'_>,
-    clients: Vec<Vec<Arc<Client>>>,
-) -> (JoinSet<()>, mpsc::Receiver<Finished>) {
-    let (sender, finished) = mpsc::channel(1_024);
-    let mut tasks = JoinSet::new();
-    for (index, (load, clients)) in context.scenario.loads.iter().zip(clients).enumerate() {
-        let end = load.end.unwrap_or(context.scenario.duration);
-        let schedule =
-            Schedule { load: index, began: context.began, rate: load.rate, start: load.start, end };
-        let random = Seed::new(context.options.seed).child(&format!("load {index}"));
-        let api = (!load.expect.served_from.is_empty()).then(|| context.client.clone());
-        tasks.spawn(load::send_all(clients, schedule, random, api, sender.clone()));
-    }
-    (tasks, finished)
-}
-
-/// The faults and commands that are to come, and the tasks of those that have begun.
+/// The faults, commands and loads that are to come, and the tasks of those that have begun.
 struct Timeline<'a> {
     context: &'a Context<'a>,
-    /// The next one is the last element.
-    plan: Vec<(Duration, Planned<'a>)>,
-    /// The faults that have begun, by their index in the record.
-    injected: Vec<&'a TimedFault>,
+    agenda: Agenda<'a>,
+    /// The clients of each load that has not begun.
+    clients: Vec<Vec<Arc<Client>>>,
+    /// Takes each request of a load that has ended.
+    requests: mpsc::Sender<Finished>,
+    unfinished_loads: usize,
     tasks: JoinSet<Event>,
-    explanations: JoinSet<Event>,
 }
 
 impl<'a> Timeline<'a> {
-    fn new(context: &'a Context<'a>) -> Self {
-        let faults = context.scenario.faults.iter().map(|fault| (fault.at, Planned::Fault(fault)));
-        let steps = context.scenario.steps.iter().map(|step| (step.at, Planned::Step(step)));
-        let mut plan: Vec<(Duration, Planned<'a>)> = faults.chain(steps).collect();
-        plan.sort_by_key(|(at, _)| Reverse(*at));
-        Self { context, plan, injected: Vec::new(), tasks: JoinSet::new(), explanations: JoinSet::new() }
+    fn new(
+        context: &'a Context<'a>,
+        clients: Vec<Vec<Arc<Client>>>,
+        requests: mpsc::Sender<Finished>,
+    ) -> Self {
+        let agenda = Agenda::new(context.scenario);
+        context.clock.set_end(agenda.end());
+        Self { context, agenda, unfinished_loads: clients.len(), clients, requests, tasks: JoinSet::new() }
     }
 
     /// Whether nothing is to come, and all tasks have ended.
     fn is_over(&self) -> bool {
-        self.plan.is_empty() && self.tasks.is_empty() && self.explanations.is_empty()
+        self.agenda.is_empty() && self.tasks.is_empty()
     }
 
-    /// When the next fault or command is due.
+    /// When the next fault, command or load is due.
     fn next_at(&self) -> Option<Instant> {
-        self.plan.last().map(|(at, _)| self.context.began + *at)
+        self.agenda.next_at().map(|at| self.context.clock.began + at)
     }
 
-    /// Injects the next fault, or runs the next command.
     fn begin_next(&mut self, state: &mut RunState) -> Option<TimelineEntry> {
-        let (_, planned) = self.plan.pop()?;
-        let at = self.context.began.elapsed();
-        let client = self.context.client.clone();
-        match planned {
-            Planned::Fault(timed) => {
-                let (index, entry) = state.on_inject(at, &timed.fault, timed.lasts);
-                self.injected.push(timed);
-                let seed = Seed::new(self.context.options.seed)
-                    .child(&format!("fault {index}"))
-                    .below(u32::MAX as usize);
-                let result = inject::inject(client, timed.clone(), seed as u64);
-                self.tasks.spawn(async move { Event::Injected(index, result.await) });
-                Some(entry)
-            }
-            Planned::Step(step) => {
-                let (index, entry) = state.on_step(at, step);
-                let result = self.context.commands().run_step(step.clone());
-                self.tasks.spawn(async move { Event::StepEnded(index, result.await) });
-                Some(entry)
+        let due = self.agenda.pop()?;
+        match due.planned {
+            Planned::Fault(timed) => Some(self.inject(state, due, timed)),
+            Planned::Step(step) => Some(self.run_step(state, due, step)),
+            Planned::Load(index, load) => {
+                self.start_load(due, index, load);
+                None
             }
         }
+    }
+
+    fn inject(&mut self, state: &mut RunState, due: Due<'_>, timed: &TimedFault) -> TimelineEntry {
+        let Context { client, clock, options, .. } = self.context;
+        let (index, entry) = state.on_inject(clock.elapsed(), &timed.fault, timed.lasts);
+        let seed = Seed::new(options.seed).child(&format!("fault {index}")).below(u32::MAX as usize);
+        let heals_at = clock.began + timed.at + due.delay + timed.lasts.unwrap_or_default();
+
+        let id = due.id;
+        let result = inject::inject(client.clone(), timed.clone(), seed as u64);
+        self.tasks.spawn(async move { Event::Injected { id, index, heals_at, result: result.await } });
+        entry
+    }
+
+    fn run_step(&mut self, state: &mut RunState, due: Due<'_>, step: &Step) -> TimelineEntry {
+        let Context { clock, scenario, .. } = self.context;
+        let (index, entry) = state.on_step(clock.elapsed(), step);
+        // The run waits for such a command, so the end of the run can't limit it.
+        let limit = if due.is_awaited {
+            TimeLimit::Fixed(step::TIMEOUT.max(scenario.duration.saturating_sub(step.at) + step::GRACE))
+        } else {
+            TimeLimit::AfterLoad(clock.clone())
+        };
+
+        let id = due.id;
+        let result = self.context.commands().run_step(step.clone(), limit);
+        self.tasks.spawn(async move { Event::StepEnded { id, index, result: result.await } });
+        entry
+    }
+
+    fn start_load(&mut self, due: Due<'_>, index: usize, load: &Load) {
+        let Context { client, clock, options, .. } = self.context;
+        let schedule = Schedule {
+            load: index,
+            clock: clock.clone(),
+            rate: load.rate,
+            start: load.start + due.delay,
+            end: load.end.map(|end| end + due.delay),
+        };
+        let clients = std::mem::take(&mut self.clients[index]);
+        let random = Seed::new(options.seed).child(&format!("load {index}"));
+        let api = (!load.expect.served_from.is_empty()).then(|| client.clone());
+
+        let id = due.id;
+        let sending = load::send_all(clients, schedule, random, api, self.requests.clone());
+        self.tasks.spawn(async move {
+            sending.await;
+            Event::LoadEnded(id)
+        });
     }
 
     /// Applies a finished request. If it is one of the failures to explain, asks the cluster why it failed.
@@ -205,30 +214,51 @@ impl<'a> Timeline<'a> {
         let Context { client, cluster, options, .. } = self.context;
         let apis = explain::record_holders(cluster, failed.request_id.as_deref());
         let explained = explain::explain(client.clone(), apis, failed.request_id.clone(), options.time_text);
-        self.explanations.spawn(async move { Event::Explained(failed, explained.await) });
+        self.tasks.spawn(async move { Event::Explained(failed, explained.await) });
     }
 
     /// Applies the result of a task. An injected fault is healed at its time.
-    fn apply(&mut self, state: &mut RunState, event: Event) -> Option<TimelineEntry> {
-        let at = self.context.began.elapsed();
+    fn apply(&mut self, state: &mut RunState, joined: Result<Event, JoinError>) -> Option<TimelineEntry> {
+        // No task is aborted while the run lasts. Whatever waits for one that has panicked would never begin.
+        let event = joined.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()));
+        let at = self.context.clock.elapsed();
         match event {
-            Event::Injected(index, result) => {
-                if let (Ok(active), Some(timed)) = (&result, self.injected.get(index)) {
-                    let client = self.context.client.clone();
-                    let heals_at = self.context.began + timed.at + timed.lasts.unwrap_or_default();
-                    let healed = inject::heal(client, active.id.clone(), active.active.then_some(heals_at));
-                    self.tasks.spawn(async move { Event::Healed(index, healed.await) });
+            Event::Injected { id, index, heals_at, result } => {
+                match &result {
+                    Ok(active) => {
+                        let client = self.context.client.clone();
+                        let healed =
+                            inject::heal(client, active.id.clone(), active.active.then_some(heals_at));
+                        self.tasks.spawn(async move { Event::Healed { id, index, result: healed.await } });
+                    }
+                    Err(_) => self.on_ended(id, at),
                 }
                 let accepted = result.as_ref().ok().and_then(|active| state.on_accepted(index, at, active));
                 state.on_injected(index, at, result.map(|active| active.fault)).or(accepted)
             }
-            Event::Healed(index, result) => state.on_healed(index, at, result),
-            Event::StepEnded(index, result) => state.on_step_ended(index, at, result),
+            Event::Healed { id, index, result } => {
+                self.on_ended(id, at);
+                state.on_healed(index, at, result)
+            }
+            Event::StepEnded { id, index, result } => {
+                self.on_ended(id, at);
+                state.on_step_ended(index, at, result)
+            }
+            Event::LoadEnded(id) => {
+                self.on_ended(id, at);
+                self.unfinished_loads -= 1;
+                None
+            }
             Event::Explained(request, explained) => {
                 state.on_explained(at, request, explained);
                 None
             }
         }
+    }
+
+    fn on_ended(&mut self, id: EntryId, at: Duration) {
+        self.agenda.on_ended(id, at);
+        self.context.clock.set_end(self.agenda.end());
     }
 }
 

@@ -17,6 +17,7 @@ use tokio::time::Instant;
 
 use self::browser::{Browser, Exchange};
 use self::recorder::{Log, Recorder};
+use super::clock::RunClock;
 use super::error::RunError;
 use super::target::Targets;
 use crate::record::{Analysis, WorkloadRecord};
@@ -70,24 +71,19 @@ impl<'a> WorkloadRun<'a> {
         Ok(Self { recorder, final_readers: clients.split_off(first_reader), clients })
     }
 
-    /// Writes and reads for `duration`. `report` gets the time of each operation, or `None` if it was not done.
-    pub(super) async fn play(
-        &mut self,
-        began: Instant,
-        duration: Duration,
-        seed: u64,
-        report: &dyn Fn(Option<Duration>),
-    ) {
+    /// Writes and reads until the load ends. `report` gets the time of each operation, or `None` if it was not done.
+    pub(super) async fn play(&mut self, clock: &RunClock, seed: u64, report: &dyn Fn(Option<Duration>)) {
+        let began = clock.began;
         let recorder = &self.recorder;
         let interval_s = self.clients.len() as f64 / recorder.workload.rate;
         let play = async |browser: &mut Browser| {
             let mut rng = Seed::new(seed).child(&format!("{} {}", recorder.workload.name, browser.number));
             let mut due_s = interval_s * rng.fraction();
             let mut own_write = None;
-            while due_s < duration.as_secs_f64() {
+            while !clock.is_over_at(Duration::from_secs_f64(due_s)) {
                 // A browser shows the result of a write at once.
-                if own_write.is_none() {
-                    tokio::time::sleep_until(began + Duration::from_secs_f64(due_s)).await;
+                if own_write.is_none() && !clock.reach(Duration::from_secs_f64(due_s)).await {
+                    break;
                 }
                 let action = next_action(
                     recorder.workload,

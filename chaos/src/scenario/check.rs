@@ -173,6 +173,10 @@ fn check_writes(report: &mut Report<'_>, parts: &Parts) {
 
 /// Why `later` can't be injected while `earlier` is active, if both are active at the same time.
 fn exclusion(earlier: &TimedFault, later: &TimedFault, nodes: &[NodeSpec]) -> Option<String> {
+    // Only the run shows whether two faults overlap that wait for different things.
+    if earlier.order.after != later.order.after {
+        return None;
+    }
     let healed = earlier.at + earlier.lasts.unwrap_or_default();
     if later.at >= healed && later.at > earlier.at {
         return None;

@@ -7,7 +7,7 @@ use skein_model::region::Regions;
 use skein_model::{AppName, RegionCode};
 
 use super::table::Table;
-use super::{CalledMachine, Expect, Load, expect, value};
+use super::{CalledMachine, Expect, Load, Order, expect, value};
 
 /// The default time that a client waits for an answer.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -19,7 +19,7 @@ const MOST_CONNECTIONS: u32 = 2_000;
 pub(super) fn default_load(app: &AppName, rate: f64, from: &[RegionCode]) -> Load {
     Load {
         app: app.clone(),
-        name: None,
+        order: Order::default(),
         expect: Expect::default(),
         rate,
         from: from.to_vec(),
@@ -92,11 +92,11 @@ pub(super) fn read(
     let timeout = fields.optional("timeout", value::positive_duration);
     let start = fields.optional("start", value::duration);
     let end = fields.optional("end", value::positive_duration);
-    let name = fields.optional("name", value::sentence);
+    let order = Order::read(fields);
     let expect = fields.table("expect", expect::of_requests).unwrap_or_default();
     let default = default_load(&app?, rate?, regions);
     Some(Load {
-        name,
+        order,
         expect,
         from: from.unwrap_or(default.from),
         method: method.unwrap_or(default.method),

@@ -13,8 +13,8 @@ use super::surroundings::Surroundings;
 use super::table::Table;
 use super::timing::Timing;
 use super::{
-    AppSpec, ClusterSpec, Expect, SAMPLE_APP, Scenario, StepRole, app, check, expect, load, names, step,
-    value, workload,
+    AppSpec, ClusterSpec, Expect, SAMPLE_APP, Scenario, StepRole, app, check, earliest, expect, load, names,
+    step, value, workload,
 };
 
 /// The largest scenario file.
@@ -24,7 +24,7 @@ const DEFAULT_REGIONS: &str = "iad,lhr,nrt";
 /// The rate of the load of a scenario that describes none.
 const DEFAULT_RATE: f64 = 50.0;
 /// How long the load goes on after the last fault or command, so that the recovery is seen.
-const AFTER_LAST_FAULT: Duration = Duration::from_secs(5);
+pub(crate) const AFTER_LAST_FAULT: Duration = Duration::from_secs(5);
 /// The duration of a scenario without faults and commands.
 const DURATION_WITHOUT_FAULTS: Duration = Duration::from_secs(10);
 /// Reads a scenario that names no files and no commands on this host.
@@ -86,6 +86,7 @@ fn read(fields: &mut Table<'_, '_>, surroundings: &Surroundings<'_>) -> Option<S
         expect: fields.table("expect", expect::of_scenario).unwrap_or(default_expect),
     };
     read_loads(fields, &mut parts, default_app(&apps).as_ref(), surroundings);
+    earliest::resolve(fields.report, &mut parts);
     parts.faults.sort_by_key(|(fault, _)| fault.at);
     parts.steps.sort_by_key(|(step, _)| step.at);
     names::add_nodes_of_steps(fields.report, &mut parts);
@@ -176,7 +177,12 @@ fn default_duration(parts: &Parts) -> Duration {
     let last_fault = parts.faults.iter().map(|(fault, _)| fault.at + fault.lasts.unwrap_or_default()).max();
     let last_step = parts.steps.iter().map(|(step, _)| step.at).max();
     let last_load = parts.loads.iter().filter_map(|(load, _)| load.end).max();
-    let last = last_fault.max(last_step).map_or(DURATION_WITHOUT_FAULTS, |last| last + AFTER_LAST_FAULT);
+    let waiting_loads = parts.loads.iter().filter(|(load, _)| !load.order.after.is_empty());
+    let last_start = waiting_loads.filter(|(load, _)| load.end.is_none()).map(|(load, _)| load.start).max();
+    let last = last_fault
+        .max(last_step)
+        .max(last_start)
+        .map_or(DURATION_WITHOUT_FAULTS, |last| last + AFTER_LAST_FAULT);
     last.max(last_load.unwrap_or_default())
 }
 

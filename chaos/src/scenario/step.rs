@@ -7,7 +7,7 @@ use skein_model::region::Regions;
 use super::surroundings::{FileError, Surroundings};
 use super::table::Table;
 use super::timing::Timing;
-use super::{Command, Step, StepRole, value};
+use super::{Command, Order, Step, StepRole, value};
 
 /// The words of `machines VERB` that a scenario can use.
 const MACHINE_VERBS: [&str; 7] = ["start", "stop", "suspend", "restart", "cordon", "uncordon", "destroy"];
@@ -23,15 +23,17 @@ pub(super) fn read_step(
     timing: &mut Timing,
     surroundings: &Surroundings<'_>,
 ) -> Option<Vec<Step>> {
+    let order = Order::read(fields);
     let times = timing.times(fields, Duration::ZERO);
-    let step = read(fields, StepRole::Step, surroundings)?;
+    let step = Step { order, ..read(fields, StepRole::Step, surroundings)? };
     Some(times?.into_iter().map(|at| Step { at, ..step.clone() }).collect())
 }
 
 /// Reads a `[[load]]` that is a command.
 pub(super) fn read_load(fields: &mut Table<'_, '_>, surroundings: &Surroundings<'_>) -> Option<Step> {
     let at = fields.optional("start", value::duration).unwrap_or_default();
-    Some(Step { at, ..read(fields, StepRole::Load, surroundings)? })
+    let order = Order::read(fields);
+    Some(Step { at, order, ..read(fields, StepRole::Load, surroundings)? })
 }
 
 /// Reads a command and what is expected of it, without its time.
@@ -63,7 +65,16 @@ pub(super) fn read(
     let within = fields.optional("within", value::positive_duration);
     let killed_after = fields.optional("killed_after", value::positive_duration);
     let command = of_skein.or(on_host).or(in_machine)?;
-    Some(Step { at: Duration::ZERO, role, command, times, fails_with, within, killed_after })
+    Some(Step {
+        at: Duration::ZERO,
+        order: Order::default(),
+        role,
+        command,
+        times,
+        fails_with,
+        within,
+        killed_after,
+    })
 }
 
 /// Replaces the paths in a command of `skein` by those that they stand for.

@@ -299,3 +299,37 @@ fn workload_that_can_not_be_judged_is_refused() {
         assert!(mistake(&rest).contains(words), "{rest}: {}", mistake(&rest));
     }
 }
+
+#[test]
+fn after_that_would_wait_for_ever_is_refused() {
+    let step = |keys: &str| format!("[[step]]\nrun = 'apps list'\n{keys}\n");
+    let first = step("name = 'deploy'\nat = '1s'");
+    for (text, words) in [
+        (first.clone() + &step("after = 'deplyo'"), "has the `name` \"deplyo\"; did you mean \"deploy\""),
+        (step("name = 'a'\nafter = 'a'"), "form a cycle"),
+        (step("name = 'a'\nafter = 'b'") + &step("name = 'b'\nafter = 'a'"), "form a cycle"),
+        (step("after = 'all'") + "[[load]]\nname = 'all'\nrate = '1/s'", "give it an `end`"),
+        (first.clone() + &step("after = 'deploy'\nevery = '1s'"), "write `until`"),
+        (first.clone() + &step("after = []"), "is empty"),
+        (format!("duration = '2s'\n{first}{}", step("after = 'deploy'\nat = '2s'")), "is 3 s, after the end"),
+    ] {
+        let message = parse(&format!("title = 'a'\n{text}")).unwrap_err()[0].to_string();
+        assert!(message.contains(words), "{message}");
+    }
+}
+
+#[test]
+fn faults_of_one_node_may_follow_each_other_but_not_wait_for_the_same_moment() {
+    let restarts = |last: &str| {
+        parse(&format!(
+            "title = 'a'
+            fault = [
+                {{ name = 'first', at = '1s', inject = 'restart iad-1' }},
+                {{ name = 'second', after = 'first', inject = 'restart iad-1' }},
+                {{ after = '{last}', inject = 'restart iad-1' }},
+            ]"
+        ))
+    };
+    assert_eq!(restarts("second").unwrap().faults.len(), 3);
+    assert!(restarts("first").unwrap_err()[0].to_string().contains("can't be injected"));
+}

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::table::Table;
-use super::{TimedFault, value};
+use super::{Order, TimedFault, value};
 use crate::fault::Fault;
 
 /// The most repetitions that the `every` keys of a scenario make together.
@@ -21,6 +21,7 @@ impl Timing {
     }
 
     /// Reads the times at which something begins that `lasts` for a while. Each repetition ends before `until`.
+    /// With `after`, they count from there.
     pub(super) fn times(&mut self, fields: &mut Table<'_, '_>, lasts: Duration) -> Option<Vec<Duration>> {
         let every = fields.optional("every", value::positive_duration);
         let until = fields.optional("until", value::positive_duration);
@@ -28,14 +29,20 @@ impl Timing {
             if until.is_some() {
                 fields.error("until", "has no effect without `every`");
             }
-            return Some(vec![fields.required(
-                "at",
-                "when it happens, for example \"5s\"",
-                value::duration,
-            )?]);
+            let at = if fields.has("after") {
+                fields.optional("at", value::duration).unwrap_or_default()
+            } else {
+                let purpose = "when it happens, for example \"5s\", unless `after` names what it waits for";
+                fields.required("at", purpose, value::duration)?
+            };
+            return Some(vec![at]);
         }
         let first = fields.optional("at", value::duration).or(every)?;
         let every = every?;
+        if fields.has("after") && !fields.has("until") {
+            fields.error("every", "needs an end: with `after`, write `until`");
+            return None;
+        }
         let Some(until) = until.or(self.duration) else {
             fields.error("every", "needs an end: write `until`, or the `duration` of the scenario");
             return None;
@@ -59,6 +66,7 @@ impl Timing {
     /// Reads a `[[fault]]`, and returns each of its repetitions.
     pub(super) fn faults(&mut self, fields: &mut Table<'_, '_>) -> Option<Vec<TimedFault>> {
         let lasts = fields.optional("for", value::positive_duration);
+        let order = Order::read(fields);
         let times = self.times(fields, lasts.unwrap_or_default());
         let fault: Fault =
             fields.required("inject", "which fault, as `skein chaos inject` takes it", value::parsed)?;
@@ -68,6 +76,11 @@ impl Timing {
             (true, Some(_)) => fields.error("for", "has no effect: this fault is over when it is done"),
             (false, Some(_)) | (true, None) => {}
         }
-        Some(times?.into_iter().map(|at| TimedFault { at, lasts, fault: fault.clone() }).collect())
+        Some(
+            times?
+                .into_iter()
+                .map(|at| TimedFault { at, order: order.clone(), lasts, fault: fault.clone() })
+                .collect(),
+        )
     }
 }

@@ -9,6 +9,7 @@ use skein_model::{AppName, NetworkName, RegionCode};
 use skein_testbed::NodeSpec;
 
 use super::expect::Expect;
+use super::order::Order;
 use super::surroundings::AppFile;
 use super::workload::Workload;
 use crate::fault::Fault;
@@ -37,7 +38,7 @@ pub struct Scenario {
     pub steps: Vec<Step>,
     /// The commands that run after the load, one after the other.
     pub checks: Vec<Step>,
-    /// How long the load lasts.
+    /// How long the load lasts, unless something has to wait for another.
     pub duration: Duration,
     /// What must hold.
     pub expect: Expect,
@@ -64,6 +65,18 @@ impl Scenario {
     /// The first fault that acts between the Machines of apps.
     pub fn fault_between_apps(&self) -> Option<&Fault> {
         self.faults.iter().map(|timed| &timed.fault).find(|fault| fault.is_between_apps(&self.all_nodes))
+    }
+
+    /// Whether anything has an `after`, so that the run can last longer than [`Self::duration`].
+    pub fn has_waits(&self) -> bool {
+        self.orders().any(|order| !order.after.is_empty())
+    }
+
+    /// Those of the faults, then of the steps, then of the loads.
+    pub(crate) fn orders(&self) -> impl Iterator<Item = &Order> {
+        let of_faults = self.faults.iter().map(|fault| &fault.order);
+        let of_steps = self.steps.iter().map(|step| &step.order);
+        of_faults.chain(of_steps).chain(self.loads.iter().map(|load| &load.order))
     }
 
     /// All commands: steps, loads and final checks.
@@ -152,8 +165,8 @@ pub enum WritesPlace {
 /// Requests at a steady rate.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Load {
-    /// What the report calls it.
-    pub name: Option<String>,
+    /// The report calls it by the name in here.
+    pub order: Order,
     /// What must hold for its requests alone.
     pub expect: Expect,
     pub app: AppName,
@@ -176,7 +189,7 @@ pub struct Load {
     pub connections: u32,
     /// How long a client waits for the end of an answer.
     pub timeout: Duration,
-    /// When the load begins.
+    /// When the load begins at the earliest.
     pub start: Duration,
     /// When the load ends; `None` means at the end of the scenario.
     pub end: Option<Duration>,
@@ -209,8 +222,9 @@ pub struct CalledMachine {
 /// A fault on the time line.
 #[derive(Debug, Clone, PartialEq)]
 pub struct TimedFault {
-    /// When it is injected.
+    /// When it is injected at the earliest.
     pub at: Duration,
+    pub order: Order,
     /// After which time it is healed; `None` for faults that are over at once, such as a restart.
     pub lasts: Option<Duration>,
     pub fault: Fault,
@@ -232,8 +246,9 @@ pub enum StepRole {
 /// A command on the time line.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Step {
-    /// When it is run.
+    /// When it is run at the earliest.
     pub at: Duration,
+    pub order: Order,
     pub role: StepRole,
     pub command: Command,
     /// How often it is run, all at the same time.

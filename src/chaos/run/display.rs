@@ -51,13 +51,10 @@ pub(super) fn title(found: &Found, seed: u64) {
 /// Prints the heading of the time line: the cluster, the load and the columns.
 fn heading(scenario: &Scenario, cluster: &ClusterJson) {
     let nodes: Vec<&str> = cluster.nodes.iter().map(|node| node.name.as_str()).collect();
+    let at_least = if scenario.has_waits() { "at least " } else { "" };
+    let duration = format!("{at_least}{} s", scenario.duration.as_secs_f64());
     if scenario.clients().next().is_none() {
-        return note(&format!(
-            "cluster {} with {}, for {} s\n",
-            cluster.name,
-            nodes.join(", "),
-            scenario.duration.as_secs_f64()
-        ));
+        return note(&format!("cluster {} with {}, for {duration}\n", cluster.name, nodes.join(", ")));
     }
     let rate: f64 = scenario
         .loads
@@ -65,12 +62,7 @@ fn heading(scenario: &Scenario, cluster: &ClusterJson) {
         .map(|load| load.rate)
         .chain(scenario.workloads.iter().map(|workload| workload.rate))
         .sum();
-    note(&format!(
-        "cluster {} with {}; {rate} requests/s for {} s\n",
-        cluster.name,
-        nodes.join(", "),
-        scenario.duration.as_secs_f64()
-    ));
+    note(&format!("cluster {} with {}; {rate} requests/s for {duration}\n", cluster.name, nodes.join(", ")));
     note("    TIME  ANSWERED  FAILED   MEDIAN      P99");
 }
 

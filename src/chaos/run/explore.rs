@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Context as _, bail, ensure};
 use clap::Args;
 use serde::Serialize;
-use skein_chaos::explore::{Bounds, Drawer, FaultKinds, Schedule, Shrinker};
+use skein_chaos::explore::{Bounds, Drawer, FaultKinds, Schedule, Shrinker, without_own_faults};
 use skein_chaos::{Finding, RunRecord};
 use skein_model::AppName;
 use tokio::time::Instant;
@@ -170,7 +170,8 @@ impl Explorer {
         let is_input =
             output.canonicalize().is_ok_and(|output| input.canonicalize().is_ok_and(|input| input == output));
         ensure!(!is_input, "--output would replace the scenario; name another file");
-        let mut original: toml::Table = found.text.parse().context("read the scenario")?;
+        let table = found.text.parse().context("read the scenario")?;
+        let mut original = without_own_faults(table, &found.scenario);
         if let Some(base) = &found.directory
             && directory != std::path::absolute(&input)?.with_file_name("")
         {
