@@ -56,10 +56,10 @@ pub use rules::rules;
 pub use run::{RunError, RunOptions, RunProgress, Runner, Shell, run};
 pub use scenario::{
     AppFile, AppSpec, Builtin, CalledMachine, ClusterSpec, Command, Counted, DeployOptions, Expect,
-    ExpectedCount, FileError, Guarantees, Load, MAX_FILE_BYTES, MissingRegions, Order, Percentile,
-    ProjectFiles, SAMPLE_APP, Scenario, StandIn, Step, StepRole, Surroundings, TimedFault, Workload,
-    WorkloadKind, WritesPlace, builtin, builtins, fits, option, parse as parse_scenario,
-    parse_in as parse_scenario_in,
+    ExpectedCount, FileError, Guarantees, Load, MAX_FILE_BYTES, MissingRegions, Order, Percentile, Probe,
+    ProjectFiles, Ready, ReadyRequest, SAMPLE_APP, Scenario, StandIn, Step, StepRole, Surroundings,
+    TimedFault, Workload, WorkloadKind, WritesPlace, builtin, builtins, fits, option,
+    parse as parse_scenario, parse_in as parse_scenario_in,
 };
 pub use units::duration;
 pub use verdict::judge;

@@ -28,6 +28,10 @@ pub enum RunError {
     Resources { node: NodeName, cause: io::Error },
     #[error("the request `{request}` for the set-up of a client in {region} {problem}")]
     Setup { request: String, region: RegionCode, problem: String },
+    #[error(
+        "the apps are not ready: {probe} has not succeeded within {within}, which `within` sets. The last attempt: {last}"
+    )]
+    NotReady { probe: String, within: String, last: String },
     #[error("set up the clients of the load: {0}")]
     Client(String),
 }

@@ -5,6 +5,7 @@
 //! reports (`observe`), the faults (`inject`), the commands (`step`), and the checks after the load (`checks`).
 
 mod agenda;
+mod browser;
 mod checks;
 mod client;
 mod clock;
@@ -19,6 +20,7 @@ mod lost_nodes;
 mod observe;
 mod own_command;
 mod pace;
+mod ready;
 mod resources;
 mod state;
 mod step;
@@ -50,11 +52,12 @@ use self::state::RunState;
 use self::target::Targets;
 use self::traffic::millis;
 use self::workload::WorkloadRun;
-use crate::record::{RunRecord, Verdicts, WorkloadRecord, Writes};
+use crate::record::{RunRecord, TimelineEntry, TimelineEntryKind, Verdicts, WorkloadRecord, Writes};
 use crate::scenario::Scenario;
+use crate::units::seconds;
 use crate::verdict::judge;
 
-/// Runs a scenario on a cluster whose apps are ready. `display` gets what happens, as it happens.
+/// Runs a scenario on a cluster whose apps are deployed. `display` gets what happens, as it happens.
 ///
 /// Dropping the future ends the load. The faults are then healed by the end of the lease
 /// ([`Lease`](crate::Lease)).
@@ -73,6 +76,7 @@ pub async fn run(
     scenario.expect.agree_within += pace.lateness;
     let scenario = &scenario;
     let client = Client::internal(&cluster.api.url, &cluster.api.token);
+    let preparation = wait_until_ready(scenario, &client, &options, display).await?;
     let targets = target::find(&client, scenario).await?;
     let workloads =
         scenario.workloads.iter().map(|workload| WorkloadRun::set_up(workload, &targets, &client));
@@ -82,6 +86,7 @@ pub async fn run(
     let resources_before = resources::read(&cluster.nodes)?;
     let mut logs = counts::Logs::before_load(&cluster.nodes)?;
     let mut state = state_before(cluster, scenario, &targets);
+    state.timeline = preparation;
     // The first observation, with which later ones are compared.
     state.on_observation(observe::observe_once(&client, &cluster.nodes, Instant::now()).await);
 
@@ -118,6 +123,27 @@ pub async fn run(
     let mut record = record(context, state, workloads, writes, counts);
     traces::complete(&client, &mut record, began_us, time_text).await;
     Ok(record)
+}
+
+/// Runs the probes of the scenario. Returns the entries of the time line that tell how long they took.
+async fn wait_until_ready(
+    scenario: &Scenario,
+    client: &Client,
+    options: &RunOptions,
+    display: &mut dyn FnMut(RunProgress),
+) -> Result<Vec<TimelineEntry>, RunError> {
+    let mut entries = Vec::new();
+    let mut note = |kind, text| {
+        let entry = TimelineEntry { at_ms: 0, kind, text };
+        display(RunProgress::TimelineEntry(entry.clone()));
+        entries.push(entry);
+    };
+    for ready in &scenario.ready {
+        note(TimelineEntryKind::Seen, format!("waiting for {}", ready.probe));
+        let took = ready::wait(ready, client, &options.commands(client)).await?;
+        note(TimelineEntryKind::Recovered, format!("ready after {}", seconds(millis(took))));
+    }
+    Ok(entries)
 }
 
 /// The state before the first observation.

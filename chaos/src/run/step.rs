@@ -208,7 +208,7 @@ fn no_machines(app: &AppName, region: Option<String>) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::scenario::{Order, StepRole};
+    use crate::scenario::StepRole;
 
     #[test]
     fn command_that_must_fail_is_judged_by_its_error() {
@@ -227,16 +227,7 @@ mod tests {
         let (ran, numbers) = std::sync::mpsc::channel();
         let runner: Runner = Arc::new(move |words, _| ran.send(words[1].clone()).map_err(|e| e.to_string()));
         let words = ["apps", "a{n}"].map(str::to_owned).to_vec();
-        let step = Step {
-            at: Duration::ZERO,
-            order: Order::default(),
-            command: Command::Other(words),
-            times: 3,
-            role: StepRole::Step,
-            fails_with: None,
-            killed_after: None,
-            within: None,
-        };
+        let step = Step { times: 3, ..Step::new(StepRole::Step, Command::Other(words)) };
         let client = Client::internal("", "");
         let commands = Commands { runner, shell: None, client, seed: 1 };
         assert_eq!(commands.run_step(step, TimeLimit::Fixed(TIMEOUT)).await.problem, None);

@@ -50,14 +50,24 @@ impl Targets {
     }
 }
 
-/// Asks the cluster about the apps.
+/// Asks the cluster about the apps of the loads and workloads.
 pub(super) async fn find(client: &Client, scenario: &Scenario) -> Result<Targets, RunError> {
+    let calls: Vec<&CalledMachine> = scenario.loads.iter().filter_map(|load| load.calls.as_ref()).collect();
+    find_apps(client, &Vec::from_iter(scenario.clients()), &calls).await
+}
+
+/// Asks the cluster about apps that get requests from these regions, and about the Machines that they call.
+pub(super) async fn find_apps(
+    client: &Client,
+    clients: &[(&AppName, &[RegionCode])],
+    calls: &[&CalledMachine],
+) -> Result<Targets, RunError> {
     let client = &client.with_timeout(TIMEOUT);
     let status = client.status().await?;
     let mut targets = Targets::default();
-    let calls = || scenario.loads.iter().filter_map(|load| load.calls.as_ref());
+    let calls = || calls.iter().copied();
     let apps: BTreeSet<&AppName> =
-        scenario.clients().map(|(app, _)| app).chain(calls().map(|called| &called.app)).collect();
+        clients.iter().map(|(app, _)| *app).chain(calls().map(|called| &called.app)).collect();
     for app in apps {
         let machines = client.machines(app).optional().await?;
         let machines = machines.ok_or_else(|| RunError::NoApp { app: app.clone() })?.machines;
@@ -85,7 +95,7 @@ pub(super) async fn find(client: &Client, scenario: &Scenario) -> Result<Targets
         }
         targets.machines.insert(app.clone(), services.iter().map(|(machine, _)| machine.id).collect());
         let tls = if is_secure { Some(cluster_tls(client).await?) } else { None };
-        let regions = scenario.clients().filter(|(of, _)| *of == app).flat_map(|(_, regions)| regions);
+        let regions = clients.iter().filter(|(of, _)| *of == app).flat_map(|(_, regions)| *regions);
         for region in regions.copied().collect::<BTreeSet<RegionCode>>() {
             let request = EndpointRequest {
                 app: app.clone(),

@@ -1,6 +1,5 @@
 //! Runs a workload: sets its clients up, lets them write and read, and at last reads everything from each region.
 
-mod browser;
 mod outcome;
 mod recorder;
 mod values;
@@ -15,8 +14,8 @@ use skein_model::random::Seed;
 use skein_model::{MachineId, Random as _, RegionCode};
 use tokio::time::Instant;
 
-use self::browser::{Browser, Exchange};
 use self::recorder::{Log, Recorder};
+use super::browser::{Browser, Exchange};
 use super::clock::RunClock;
 use super::error::RunError;
 use super::target::Targets;

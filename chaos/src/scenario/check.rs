@@ -8,13 +8,14 @@ use skein_model::{AppName, RegionCode};
 use skein_testbed::NodeSpec;
 
 use super::workload::{MAX_OPERATIONS, Workload, WorkloadKind};
-use super::{AppSpec, Expect, Load, Scenario, Step, TimedFault};
+use super::{AppSpec, Expect, Load, Ready, Scenario, Step, TimedFault};
 use crate::fault::Fault;
 use crate::place::{self, RANDOM};
 
 /// What was read, with the positions that later checks need.
 pub(super) struct Parts {
     pub(super) nodes: Vec<NodeSpec>,
+    pub(super) ready: Vec<(Ready, Range<usize>)>,
     pub(super) loads: Vec<(Load, Range<usize>)>,
     pub(super) workloads: Vec<(Workload, Range<usize>)>,
     pub(super) faults: Vec<(TimedFault, Range<usize>)>,

@@ -80,9 +80,7 @@ pub(super) fn read(
     });
     let body = fields.optional("body", value::text);
     let answer_contains = fields.optional("answer_contains", value::text);
-    let statuses = fields.optional("statuses", |value| {
-        value::list(value, |value| value::count_between(value, 200, 599).map(|status| status as u16))
-    });
+    let statuses = fields.optional("statuses", value::statuses);
     let calls = fields.optional("calls", |value| called_machine(&value::text(value)?));
     if calls.is_some() && (path.is_some() || method.is_some()) {
         fields.error("calls", "sets the method and the path itself: leave them out");

@@ -13,6 +13,7 @@ mod load;
 mod names;
 mod order;
 mod parse;
+mod ready;
 mod replace;
 mod step;
 mod surroundings;
@@ -35,8 +36,8 @@ pub use parse::{MAX_FILE_BYTES, parse, parse_in};
 pub use surroundings::{AppFile, FileError, ProjectFiles, Surroundings};
 pub(crate) use template::{RequestTemplate, Source, Variables};
 pub use types::{
-    AppSpec, CalledMachine, ClusterSpec, Command, DeployOptions, Load, SAMPLE_APP, Scenario, StandIn, Step,
-    StepRole, TimedFault, WritesPlace,
+    AppSpec, CalledMachine, ClusterSpec, Command, DeployOptions, Load, Probe, Ready, ReadyRequest,
+    SAMPLE_APP, Scenario, StandIn, Step, StepRole, TimedFault, WritesPlace,
 };
 pub use workload::{Guarantees, Workload, WorkloadKind};
 

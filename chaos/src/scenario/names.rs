@@ -11,7 +11,7 @@ use skein_testbed::NodeSpec;
 
 use super::check::Parts;
 use super::surroundings::Surroundings;
-use super::{AppSpec, Command, SAMPLE_APP};
+use super::{AppSpec, Command, Probe, SAMPLE_APP};
 use crate::fault::Fault;
 use crate::inventory::ALL;
 use crate::place::{self, EVERYONE, OUTSIDE, RANDOM, UnknownPlace};
@@ -81,21 +81,17 @@ pub(super) fn report_unknown(
     for (timed, span) in &parts.faults {
         add(span, "fault.inject", names.fault_problem(&timed.fault));
     }
+    for (ready, span) in &parts.ready {
+        let (key, problem) = match &ready.probe {
+            Probe::Request(request) => ("ready.app", names.app_problem(request.app.as_str())),
+            Probe::Command(command) => names.command_problem(command),
+        };
+        add(span, key, problem);
+    }
     for (step, span) in parts.steps.iter().chain(&parts.checks).filter(|(step, _)| step.fails_with.is_none())
     {
-        match &step.command {
-            Command::Machines { app, .. } | Command::Deploy { app } => {
-                add(span, "run", names.app_problem(app.as_str()))
-            }
-            Command::Exec { machines, .. } => {
-                let (apps, within) = place::split_narrowing(machines);
-                add(span, "machine", names.machines_problem(apps, within));
-            }
-            Command::Other(words) => {
-                add(span, "run", option(words, ["-a", "--app"]).and_then(|app| names.app_problem(app)))
-            }
-            Command::Shell(_) => {}
-        }
+        let (key, problem) = names.command_problem(&step.command);
+        add(span, key, problem);
     }
 }
 
@@ -156,6 +152,23 @@ impl<'a> Names<'a> {
             "there is no app {name:?}, only {}; an [[app]] or --config adds one{near}",
             known[..known.len().min(20)].join(", ")
         ))
+    }
+
+    /// Returns the key that names the command's target, and what is wrong with that.
+    fn command_problem(&self, command: &Command) -> (&'static str, Option<String>) {
+        match command {
+            Command::Machines { app, .. } | Command::Deploy { app } => {
+                ("run", self.app_problem(app.as_str()))
+            }
+            Command::Exec { machines, .. } => {
+                let (apps, within) = place::split_narrowing(machines);
+                ("machine", self.machines_problem(apps, within))
+            }
+            Command::Other(words) => {
+                ("run", option(words, ["-a", "--app"]).and_then(|app| self.app_problem(app)))
+            }
+            Command::Shell(_) => ("shell", None),
+        }
     }
 
     fn machines_problem(&self, apps: &str, within: Option<&str>) -> Option<String> {

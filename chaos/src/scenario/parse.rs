@@ -14,7 +14,7 @@ use super::table::Table;
 use super::timing::Timing;
 use super::{
     AppSpec, ClusterSpec, Expect, SAMPLE_APP, Scenario, StepRole, app, check, earliest, expect, load, names,
-    step, value, workload,
+    ready, step, value, workload,
 };
 
 /// The largest scenario file.
@@ -75,6 +75,7 @@ fn read(fields: &mut Table<'_, '_>, surroundings: &Surroundings<'_>) -> Option<S
     let default_expect = Expect { agree_within: expect::AGREE_WITHIN, ..Expect::default() };
     let mut parts = Parts {
         nodes: cluster.nodes.clone(),
+        ready: Vec::new(),
         loads: Vec::new(),
         workloads: Vec::new(),
         faults: each_with_span(fields.tables("fault", |fields| timing.faults(fields))),
@@ -102,6 +103,7 @@ fn read(fields: &mut Table<'_, '_>, surroundings: &Surroundings<'_>) -> Option<S
         cluster,
         apps,
         all_nodes: parts.nodes,
+        ready: without_spans(parts.ready),
         loads: without_spans(parts.loads),
         workloads: without_spans(parts.workloads),
         faults: without_spans(parts.faults),
@@ -144,6 +146,7 @@ fn default_app(apps: &[AppSpec]) -> Option<AppName> {
     }
 }
 
+/// Reads everything that can send requests.
 fn read_loads(
     fields: &mut Table<'_, '_>,
     parts: &mut Parts,
@@ -152,6 +155,7 @@ fn read_loads(
 ) {
     let mut regions: Vec<RegionCode> = parts.nodes.iter().map(|node| node.region).collect();
     regions.dedup();
+    parts.ready = fields.tables("ready", |fields| ready::read(fields, default_app, &regions, surroundings));
     parts.loads = fields.tables("load", |fields| {
         let Some(key) = ["shell", "exec"].into_iter().find(|key| fields.has(key)) else {
             return load::read(fields, default_app, &regions);

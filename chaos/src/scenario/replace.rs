@@ -2,7 +2,7 @@
 
 use skein_model::AppName;
 
-use super::{Command, SAMPLE_APP, Scenario, StandIn};
+use super::{Command, Probe, SAMPLE_APP, Scenario, StandIn};
 use crate::fault::{Fault, LinkFault, MachineFault};
 use crate::inventory::ALL;
 use crate::place::{self, OUTSIDE};
@@ -68,8 +68,16 @@ impl Scenario {
                 *place = place.words().map(in_place).collect::<Vec<_>>().join(",").into();
             }
         }
-        for step in self.steps.iter_mut().chain(&mut self.checks) {
-            match &mut step.command {
+        let mut commands =
+            Vec::from_iter(self.steps.iter_mut().chain(&mut self.checks).map(|step| &mut step.command));
+        for ready in &mut self.ready {
+            match &mut ready.probe {
+                Probe::Request(request) => in_app(&mut request.app),
+                Probe::Command(command) => commands.push(command),
+            }
+        }
+        for command in commands {
+            match command {
                 Command::Machines { app, .. } | Command::Deploy { app } => in_app(app),
                 Command::Exec { machines, .. } => *machines = in_list(machines),
                 Command::Other(words) => {

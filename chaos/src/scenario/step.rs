@@ -47,6 +47,23 @@ pub(super) fn read(
         find_files(&mut words, surroundings).map_err(|error| error.to_string())?;
         command(words)
     });
+    let of_user = read_own_command(fields, surroundings);
+    if ["run", "shell", "exec"].iter().filter(|key| fields.has(key)).count() != 1 {
+        fields.error("run", "write one command: `run` for one of skein, `shell` for one on this host, or `exec` for one in a Machine");
+    }
+    let times = fields.optional("times", |value| value::count_between(value, 1, MOST_TIMES)).unwrap_or(1);
+    let fails_with = fields.optional("fails_with", value::sentence);
+    let within = fields.optional("within", value::positive_duration);
+    let killed_after = fields.optional("killed_after", value::positive_duration);
+    let command = of_skein.or(of_user)?;
+    Some(Step { times, fails_with, within, killed_after, ..Step::new(role, command) })
+}
+
+/// Reads `shell`, or `exec` and `machine`.
+pub(super) fn read_own_command(
+    fields: &mut Table<'_, '_>,
+    surroundings: &Surroundings<'_>,
+) -> Option<Command> {
     let on_host = fields.optional("shell", |value| {
         surroundings.files().map_err(|error| error.to_string())?;
         let line = value::text(value)?.trim().replace("\r\n", "\n");
@@ -54,27 +71,12 @@ pub(super) fn read(
     });
     let words = fields.optional("exec", value::words);
     let machines = fields.optional("machine", value::sentence);
-    if ["run", "shell", "exec"].iter().filter(|key| fields.has(key)).count() != 1 {
-        fields.error("run", "write one command: `run` for one of skein, `shell` for one on this host, or `exec` for one in a Machine");
-    } else if fields.has("exec") != fields.has("machine") {
+    if fields.has("exec") != fields.has("machine") {
         fields.error("machine", "belongs to `exec`, and says where that runs, for example \"db@lhr\"");
     }
+
     let in_machine = machines.zip(words).map(|(machines, words)| Command::Exec { machines, words });
-    let times = fields.optional("times", |value| value::count_between(value, 1, MOST_TIMES)).unwrap_or(1);
-    let fails_with = fields.optional("fails_with", value::sentence);
-    let within = fields.optional("within", value::positive_duration);
-    let killed_after = fields.optional("killed_after", value::positive_duration);
-    let command = of_skein.or(on_host).or(in_machine)?;
-    Some(Step {
-        at: Duration::ZERO,
-        order: Order::default(),
-        role,
-        command,
-        times,
-        fails_with,
-        within,
-        killed_after,
-    })
+    on_host.or(in_machine)
 }
 
 /// Replaces the paths in a command of `skein` by those that they stand for.

@@ -103,6 +103,20 @@ pub(crate) struct RequestTemplate {
     pub(crate) save: BTreeMap<String, Source>,
 }
 
+impl std::fmt::Display for RequestTemplate {
+    /// Shows the method and the path. Headers and the body may hold secrets.
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{} ", self.method)?;
+        for part in &self.path.0 {
+            match part {
+                Part::Text(text) => f.write_str(text)?,
+                Part::Variable(name) => write!(f, "{{{name}}}")?,
+            }
+        }
+        Ok(())
+    }
+}
+
 /// Reads a table of headers. Their names become lower case.
 pub(super) fn headers(value: &Node) -> Result<BTreeMap<String, Template>, String> {
     let header = |(name, text): (String, String)| {

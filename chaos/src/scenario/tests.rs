@@ -333,3 +333,32 @@ fn faults_of_one_node_may_follow_each_other_but_not_wait_for_the_same_moment() {
     assert_eq!(restarts("second").unwrap().faults.len(), 3);
     assert!(restarts("first").unwrap_err()[0].to_string().contains("can't be injected"));
 }
+
+#[test]
+fn probe_goes_to_the_tested_app_from_all_regions_by_default() {
+    let scenario = parse("title = 'a'\nready = [{ request = 'GET /health' }]").unwrap();
+    let scenario = scenario.with_app(&"shop".parse().unwrap());
+    let Probe::Request(request) = &scenario.ready[0].probe else { panic!("{scenario:?}") };
+    assert_eq!((request.app.as_str(), request.from.len()), ("shop", 3));
+    assert_eq!(scenario.ready[0].within, Duration::from_secs(120));
+}
+
+#[test]
+fn probe_that_could_never_succeed_is_refused() {
+    for (keys, words) in [
+        ("within = '1s'", "write one probe"),
+        ("request = 'GET /', exec = 'true', machine = 'hello'", "write one probe"),
+        ("request = '/health'", "is no request"),
+        ("request = 'GET /{id}'", "unknown variable {id}"),
+        ("request = 'GET /', from = 'syd'", "syd is not a region of this cluster"),
+        ("request = 'GET /', app = 'helo'", "there is no app \"helo\""),
+        ("exec = 'true'", "belongs to `exec`"),
+        ("exec = 'true', machine = 'db'", "there is no app \"db\""),
+        ("exec = 'true', machine = 'hello', statuses = [200]", "has no effect without `request`"),
+    ] {
+        let message = parse(&format!("title = 'a'\nready = [{{ {keys} }}]")).unwrap_err()[0].to_string();
+        assert!(message.contains(words), "{keys}: {message}");
+    }
+    // The API's scenarios have no files, and so no access to the host.
+    assert!(parse("title = 'a'\nready = [{ shell = 'true' }]").is_err());
+}

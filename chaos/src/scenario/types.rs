@@ -11,6 +11,7 @@ use skein_testbed::NodeSpec;
 use super::expect::Expect;
 use super::order::Order;
 use super::surroundings::AppFile;
+use super::template::RequestTemplate;
 use super::workload::Workload;
 use crate::fault::Fault;
 
@@ -29,6 +30,8 @@ pub struct Scenario {
     pub all_nodes: Vec<NodeSpec>,
     /// The apps to deploy. Empty means the sample app, with a Machine for each node.
     pub apps: Vec<AppSpec>,
+    /// What has to succeed before the run begins, one after the other.
+    pub ready: Vec<Ready>,
     /// The requests. Empty if there are only workloads or commands.
     pub loads: Vec<Load>,
     pub workloads: Vec<Workload>,
@@ -79,9 +82,13 @@ impl Scenario {
         of_faults.chain(of_steps).chain(self.loads.iter().map(|load| &load.order))
     }
 
-    /// All commands: steps, loads and final checks.
+    /// All commands: probes, steps, loads and final checks.
     pub fn commands(&self) -> impl Iterator<Item = &Command> {
-        self.steps.iter().chain(&self.checks).map(|step| &step.command)
+        let probes = self.ready.iter().filter_map(|ready| match &ready.probe {
+            Probe::Command(command) => Some(command),
+            Probe::Request(_) => None,
+        });
+        probes.chain(self.steps.iter().chain(&self.checks).map(|step| &step.command))
     }
 }
 
@@ -160,6 +167,35 @@ pub enum WritesPlace {
     Volume,
     /// In a directory of this host, which all Machines can use.
     Directory(String),
+}
+
+/// A probe that is repeated until it succeeds.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Ready {
+    pub probe: Probe,
+    /// A string that the body or the output has to contain. Empty if any is accepted.
+    pub answer_contains: String,
+    /// The time limit of one attempt.
+    pub timeout: Duration,
+    /// The time after which no further attempt begins.
+    pub within: Duration,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Probe {
+    Request(ReadyRequest),
+    /// A command of the user.
+    Command(Command),
+}
+
+/// A request that has to succeed from each of its regions.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ReadyRequest {
+    pub app: AppName,
+    pub from: Vec<RegionCode>,
+    pub(crate) template: RequestTemplate,
+    /// The statuses that count as a success. Empty means all below 400.
+    pub statuses: Vec<u16>,
 }
 
 /// Requests at a steady rate.
@@ -259,6 +295,22 @@ pub struct Step {
     pub killed_after: Option<Duration>,
     /// The maximum duration of the command.
     pub within: Option<Duration>,
+}
+
+impl Step {
+    /// A command that runs once, and has to succeed.
+    pub(crate) fn new(role: StepRole, command: Command) -> Self {
+        Self {
+            at: Duration::ZERO,
+            order: Order::default(),
+            role,
+            command,
+            times: 1,
+            fails_with: None,
+            killed_after: None,
+            within: None,
+        }
+    }
 }
 
 /// A command of `skein`, or one of the user.

@@ -122,6 +122,11 @@ pub(super) fn list<T>(value: &Node, read: impl Fn(&Node) -> Result<T, String>) -
     array.iter().map(read).collect()
 }
 
+/// A list of the statuses of final HTTP responses.
+pub(super) fn statuses(value: &Node) -> Result<Vec<u16>, String> {
+    list(value, |value| count_between(value, 200, 599).map(|status| status as u16))
+}
+
 /// A single value, or an array that is not empty.
 pub(super) fn one_or_more<T>(
     value: &Node,

@@ -9,10 +9,10 @@ use skein_consistency::{Action, Operation, Outcome, Value, Violations};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use super::browser::{Answer, Browser, Exchange};
 use super::outcome::{self, Handling};
 use super::values::Values;
 use crate::record::OperationRecord;
+use crate::run::browser::{Answer, Browser, Exchange};
 use crate::run::explain;
 use crate::scenario::{RequestTemplate, Workload};
 

@@ -1,4 +1,4 @@
-//! One client of a workload. It stays in its region and keeps its cookies, and it never repeats a request.
+//! One client of a workload or a probe. It stays in its region and keeps its cookies, and it never repeats a request.
 
 use std::time::Duration;
 
@@ -10,9 +10,9 @@ use skein_events::SpanRef;
 use skein_model::{RegionCode, TraceId};
 use url::Url;
 
-use crate::run::client::{self, Endpoint};
-use crate::run::error::RunError;
-use crate::run::traffic::{Problem, millis};
+use super::client::{self, Endpoint};
+use super::error::RunError;
+use super::traffic::{Problem, millis};
 use crate::scenario::{RequestTemplate, Source, Variables};
 use crate::units::seconds;
 
