@@ -34,6 +34,8 @@ mod writes;
 #[cfg(test)]
 mod tests;
 
+use std::time::Duration;
+
 pub use context::{RunOptions, RunProgress};
 pub use error::RunError;
 use futures_util::future::{join_all, try_join_all};
@@ -57,6 +59,10 @@ use crate::scenario::Scenario;
 use crate::units::seconds;
 use crate::verdict::judge;
 
+/// How long a run with the user's apps waits for the nodes to agree. Nodes are slow on a busy host, which says nothing
+/// about these apps. Only nodes that never agree should fail such a run.
+const AGREE_WITHIN_FOR_OWN_APPS: Duration = Duration::from_secs(60);
+
 /// Runs a scenario on a cluster whose apps are deployed. `display` gets what happens, as it happens.
 ///
 /// Dropping the future ends the load. The faults are then healed by the end of the lease
@@ -72,10 +78,14 @@ pub async fn run(
     display: &mut dyn FnMut(RunProgress),
 ) -> Result<RunRecord, RunError> {
     let pace = pace::Pace::of(cluster.nodes.len());
+    let client = Client::internal(&cluster.api.url, &cluster.api.token);
     let mut scenario = scenario.clone();
+    if !scenario.limits_agreement && target::has_own_apps(&client).await? {
+        scenario.expect.agree_within = AGREE_WITHIN_FOR_OWN_APPS;
+    }
     scenario.expect.agree_within += pace.lateness;
     let scenario = &scenario;
-    let client = Client::internal(&cluster.api.url, &cluster.api.token);
+
     let preparation = wait_until_ready(scenario, &client, &options, display).await?;
     let targets = target::find(&client, scenario).await?;
     let workloads =

@@ -8,7 +8,7 @@ use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 use skein_api_client::Client;
 use skein_api_types::{AuthorityJson, EndpointRequest};
-use skein_model::machine::MachineJson;
+use skein_model::machine::{MachineConfig, MachineJson};
 use skein_model::{AppName, MachineId, NetworkId, RegionCode, sixpn};
 
 use super::RunError;
@@ -114,6 +114,24 @@ pub(super) async fn find_apps(
         }
     }
     Ok(targets)
+}
+
+/// Whether any Machine of the cluster runs something else than the sample app.
+pub(super) async fn has_own_apps(client: &Client) -> Result<bool, RunError> {
+    let client = client.with_timeout(TIMEOUT);
+    let apps: BTreeSet<AppName> =
+        client.seen_machines().await?.into_iter().filter_map(|machine| machine.app).collect();
+    for app in &apps {
+        let Some(list) = client.machines(app).optional().await? else { continue };
+        if list.machines.iter().any(|machine| !runs_sample_app(&machine.config)) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+fn runs_sample_app(config: &MachineConfig) -> bool {
+    config.image == SAMPLE_IMAGE && config.init.exec.is_empty()
 }
 
 fn private_address(machine: &MachineJson) -> Option<Ipv6Addr> {

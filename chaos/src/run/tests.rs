@@ -653,3 +653,16 @@ fn fault_between_apps_is_confirmed_by_counts_that_are_read_after_its_end() {
     state.on_observation(observation);
     assert_eq!(state.faults[index].seen.as_ref().unwrap().text, "iad-1: 2 connections refused");
 }
+
+#[test]
+fn run_waits_for_the_nodes_as_long_as_they_may_disagree_and_no_longer() {
+    let mut observed = Observed::new(
+        "expect.agree_within = '60s'\nfault = [{ at = '1s', for = '2s', inject = 'pause lhr-1' }]",
+    );
+    observed.fault(1_000, 3_000, [without("lhr-1", 2_000)]);
+    observed.state.on_observation(without("lhr-1", 62_000));
+
+    assert!(observed.state.awaits_agreement(at(62_000), at(8_000)));
+    assert!(!observed.state.awaits_agreement(at(64_000), at(8_000)));
+    assert_eq!(observed.end().verdicts.outcome(), Outcome::Failed);
+}

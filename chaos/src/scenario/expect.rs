@@ -12,7 +12,7 @@ use super::table::Table;
 use super::value;
 use crate::millis;
 
-/// The default of [`Expect::agree_within`].
+/// The default of [`Expect::agree_within`] for the sample app, with which a scenario tests Skein itself.
 pub(super) const AGREE_WITHIN: Duration = Duration::from_secs(3);
 
 /// What must hold. The invariants of [`skein_model::invariants`] must always hold, without being listed.

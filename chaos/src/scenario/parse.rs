@@ -73,6 +73,11 @@ fn read(fields: &mut Table<'_, '_>, surroundings: &Surroundings<'_>) -> Option<S
     let given_duration = fields.optional("duration", value::positive_duration);
     let mut timing = Timing::new(given_duration);
     let default_expect = Expect { agree_within: expect::AGREE_WITHIN, ..Expect::default() };
+    let mut limits_agreement = false;
+    let expect = fields.table("expect", |fields| {
+        limits_agreement = fields.has("agree_within");
+        expect::of_scenario(fields)
+    });
     let mut parts = Parts {
         nodes: cluster.nodes.clone(),
         ready: Vec::new(),
@@ -84,7 +89,7 @@ fn read(fields: &mut Table<'_, '_>, surroundings: &Surroundings<'_>) -> Option<S
         ),
         checks: fields.tables("check", |fields| step::read(fields, StepRole::Check, surroundings)),
         expect_span: fields.span_of("expect"),
-        expect: fields.table("expect", expect::of_scenario).unwrap_or(default_expect),
+        expect: expect.unwrap_or(default_expect),
     };
     read_loads(fields, &mut parts, default_app(&apps).as_ref(), surroundings);
     earliest::resolve(fields.report, &mut parts);
@@ -111,6 +116,7 @@ fn read(fields: &mut Table<'_, '_>, surroundings: &Surroundings<'_>) -> Option<S
         checks: without_spans(parts.checks),
         duration,
         expect: parts.expect,
+        limits_agreement,
     })
 }
 

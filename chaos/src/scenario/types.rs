@@ -45,6 +45,8 @@ pub struct Scenario {
     pub duration: Duration,
     /// What must hold.
     pub expect: Expect,
+    /// Whether `agree_within` is also a limit for a run with the user's own apps.
+    pub limits_agreement: bool,
 }
 
 impl Scenario {

@@ -294,7 +294,7 @@ fn span_of_the_proxy_arrives_or_is_counted() {
 fn thread_of_the_exporter_has_the_lowest_priority_only_if_it_is_asked_for() {
     let nice = || rustix::process::getpriority_process(None).unwrap();
     for (priority, expected) in [(Priority::Normal, nice()), (Priority::Lowest, 19)] {
-        let exporter = Exporter::start(environment(&[]), "iad-1", None, priority).unwrap();
+        let exporter = Exporter::start(environment(&[], &[]), "iad-1", None, priority).unwrap();
         let task = exporter.runtime().spawn(async move { nice() });
         assert_eq!(exporter.runtime().block_on(task).unwrap(), expected, "{priority:?}");
     }

@@ -68,7 +68,8 @@ pub(super) fn built_in(builtin: &Builtin) -> anyhow::Result<Found> {
     Ok(Found {
         name: builtin.name.to_owned(),
         argument: builtin.name.to_owned(),
-        scenario,
+        // Its limit is for Skein, and the user has not chosen it.
+        scenario: Scenario { limits_agreement: false, ..scenario },
         directory: None,
         text: builtin.text.to_owned(),
     })
