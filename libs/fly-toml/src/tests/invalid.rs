@@ -1,8 +1,10 @@
 //! Tests of files that are malformed, too long or too deeply nested.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use super::*;
+use nix::sys::resource::{UsageWho, getrusage};
+use nix::sys::time::TimeValLike as _;
 
 fn first_error(text: impl AsRef<[u8]>, format: Format) -> (String, usize) {
     let loaded = load(text, format);
@@ -250,15 +252,20 @@ fn worst_cases() -> Vec<(&'static str, Format, String)> {
     ]
 }
 
+/// The processor time of this thread, which does not grow with the load of the host.
+fn processor_time() -> Duration {
+    let microseconds = getrusage(UsageWho::RUSAGE_THREAD).unwrap().user_time().num_microseconds();
+    Duration::from_micros(microseconds.try_into().unwrap())
+}
+
 #[test]
-#[allow(clippy::disallowed_methods, reason = "the test measures how long loading takes")]
 fn long_files_load_in_linear_time_with_few_diagnostics() {
     for (name, format, text) in worst_cases() {
         assert!(text.len() <= SIZE, "{format:?} {name}: {}", text.len());
-        let start = Instant::now();
+        let start = processor_time();
         let loaded = load(&text, format);
         let page = render("f", &text, &loaded.diagnostics);
-        let elapsed = start.elapsed();
+        let elapsed = processor_time() - start;
         assert!(loaded.diagnostics.len() <= 101, "{format:?} {name}");
         assert!(page.len() < 200_000, "{format:?} {name}: {}", page.len());
         // Much more than a linear parser needs in a debug build, and much less than a quadratic one.
