@@ -35,11 +35,6 @@ impl Express {
         run(&mut patch, COMMAND_TIMEOUT).expect_success();
     }
 
-    /// The default of 3 s is too short for nodes that share the host with browsers.
-    fn allow_slow_agreement(&self) {
-        self.change_scenario("[expect]", "[expect]\nagree_within = \"20s\"");
-    }
-
     /// The bug shows only after the link has been given up, some 4 s into the partition. On a busy host, the app may
     /// stall for the rest of the example's 8 s.
     fn lengthen_partition(&self) {
@@ -73,7 +68,6 @@ fn app_that_replays_writes_survives_the_absence_of_its_primary_region() {
         Ok(express) => express,
         Err(reason) => return skipped("Express in a scenario", &reason),
     };
-    express.allow_slow_agreement();
     let result = express.run_scenario(&[]);
     assert_eq!(result.status.code(), Some(0), "{result:#?}");
     assert!(result.stdout.contains("✓ no write is executed twice: 0 of "), "{result:#?}");
@@ -87,7 +81,6 @@ fn write_that_a_replica_confirmed_fails_the_scenario_with_its_story() {
     };
     express.plant_bug();
     express.lengthen_partition();
-    express.allow_slow_agreement();
     let result = express.run_scenario(&[]);
     assert_eq!(result.status.code(), Some(1), "{result:#?}");
     let lines: Vec<&str> = result.stdout.lines().collect();
@@ -117,7 +110,6 @@ fn picture_of_a_report_can_be_taken() {
     let pictures = env("SKEIN_PICTURES").map(PathBuf::from);
     if pictures.is_none() {
         express.lengthen_partition();
-        express.allow_slow_agreement();
     }
     let report = express.environment.path().join("report.html");
     let result = express.run_scenario(&["--report", report.to_str().unwrap()]);

@@ -97,11 +97,9 @@ fn command_ends_when_its_run_is_interrupted_or_killed() {
 fn scenario_adds_breaks_and_removes_a_node() {
     run_with_load();
     let environment = TestEnvironment::new();
-    // A fault does not wait for a step, so its time is the deadline of `node add`.
-    let scenario = "duration = '36s'
-        load = [{ rate = '5/s', expect = { served_from = ['iad'] } }]
-        step = [{ at = '0s', run = 'node add --region fra' }]
-        fault = [{ at = '30s', every = '3s', for = '2s', inject = 'duplicate iad fra 100%' }]
+    let scenario = "load = [{ rate = '5/s', expect = { served_from = ['iad'] } }]
+        step = [{ name = 'add', at = '0s', run = 'node add --region fra' }]
+        fault = [{ after = 'add', at = '0s', every = '3s', until = '6s', for = '2s', inject = 'duplicate iad fra 100%' }]
         check = [{ run = 'node drain fra-1' }, { run = 'node remove fra-1 --yes' }]
         expect = { agree_within = '20s' }";
     let output = run(&mut project(&environment, scenario), COMMAND_TIMEOUT).expect_success();
@@ -128,5 +126,56 @@ fn unknown_app_missing_file_or_impossible_fault_is_refused_before_anything_start
         assert_eq!(result.status.code(), Some(3), "{result:#?}");
         assert!(result.stderr.contains(place) && result.stderr.contains(words), "{result:#?}");
         assert!(!environment.path().join("state").exists(), "nothing was started");
+    }
+}
+
+#[test]
+fn app_that_does_not_become_ready_ends_the_run_with_its_last_answer() {
+    for (probe, words) in [
+        ("request = 'GET /status/503'", "from iad, it got 503"),
+        ("request = 'GET /', answer_contains = 'primary'", "it got 200 without \"primary\""),
+        ("machine = 'hello', exec = \"sh -c 'echo no leader; exit 2'\"", "exit code 2\n  no leader"),
+        ("shell = 'sleep 600', timeout = '1s'", "killed after its `timeout` of 1.0 s"),
+    ] {
+        let environment = TestEnvironment::new();
+        let scenario = format!(
+            "ready = [{{ {probe}, within = '1s' }}]\nstep = [{{ at = '0s', shell = 'touch begun' }}]"
+        );
+
+        let result = run(&mut project(&environment, &scenario), COMMAND_TIMEOUT);
+
+        assert_eq!(result.status.code(), Some(3), "{result:#?}");
+        assert!(result.stderr.contains("not ready") && result.stderr.contains(words), "{result:#?}");
+        assert!(!environment.path().join("project/begun").exists());
+    }
+}
+
+/// A command stops London's node beyond the end of a fault, as a busy host would.
+#[test]
+fn slow_nodes_fail_only_a_run_with_the_sample_app_or_with_an_explicit_limit() {
+    const OWN_APP: &str = "app = [{ config = 'db/fly.toml' }, { config = 'web.toml' }]";
+    let scenario = "title = 'Slow nodes'
+        cluster = { regions = ['iad', 'lhr'], latency = 'none', isolation = 'portable' }
+        duration = '3s'
+        load = [{ rate = '5/s', from = ['iad'] }]
+        fault = [{ name = 'crash', at = '2s', inject = 'crash-actor iad-1 dns' }]
+        [[step]]
+        at = '0s'
+        shell = '''
+            node=$(grep -o 'pid[^,]*' $SKEIN_HOME/*/lhr-1/bound.json | tr -cd 0-9)
+            kill -STOP $node; sleep 8; kill -CONT $node'''";
+    for (keys, exit_code, words) in [
+        (OWN_APP.to_owned(), 0, "✓ all nodes agree 60.0 s after healing: after "),
+        (format!("{OWN_APP}\nexpect.agree_within = '3s'"), 1, "✗ all nodes agree 3.0 s after healing"),
+        (String::new(), 1, "✗ all nodes agree 3.0 s after healing"),
+    ] {
+        let environment = TestEnvironment::new();
+        let mut command = project(&environment, "");
+        fs::write(environment.path().join("project/test.toml"), format!("{keys}\n{scenario}")).unwrap();
+
+        let result = run(&mut command, COMMAND_TIMEOUT);
+
+        assert_eq!(result.status.code(), Some(exit_code), "{keys}: {result:#?}");
+        assert!(result.stdout.contains(words), "{keys}: {result:#?}");
     }
 }

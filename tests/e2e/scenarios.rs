@@ -239,13 +239,14 @@ mod scenario_of_the_library_survives {
     macro_rules! tests {
         ($($name:ident)*) => { $(#[test] fn $name() { assert_survives(stringify!($name)); })* };
     }
-    tests!(node_dies half_an_answer missed_deploy two_tenants lasting_deadlock cloned_server bad_deploy death_in_a_deploy);
+    tests!(node_dies half_an_answer missed_deploy two_tenants lasting_deadlock cloned_server bad_deploy);
+    tests!(death_in_a_deploy stale_edge closed_laptop);
 
-    /// These limit the time of a restart, or begin a step when the one before should have ended.
+    /// This one limits the time of a restart.
     #[test]
-    fn with_time_limits() {
+    fn database_restarts() {
         crate::support::run_alone();
-        ["database_restarts", "stale_edge", "closed_laptop"].into_iter().for_each(assert_survives);
+        assert_survives("database_restarts");
     }
 
     fn assert_survives(test: &str) {

@@ -10,7 +10,7 @@ use crate::support::process::{ChildGuard, alive, run, signal};
 use crate::support::{eventually, run_with_load};
 
 const HEAD: &str = "title = 'Notes'\nduration = '6s'\ncluster = { regions = ['iad'], isolation = 'portable' }
-    app = [{ config = 'fly.toml', command = 'python3 notes.py' }]\nexpect.agree_within = '20s'\n";
+    app = [{ config = 'fly.toml', command = 'python3 notes.py' }]\n";
 const LOGIN: &str = "setup = { request = 'POST /login user{client}', save = { token = 'user.token' } }
     headers = { Authorization = '{token}' }";
 const SESSIONS: &str = "expect = { read_your_writes = true, monotonic_reads = true, max_staleness = '0s'";

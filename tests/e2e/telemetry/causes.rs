@@ -140,8 +140,6 @@ fn cold_start_has_no_failed_span_and_links_to_the_start() {
 
 #[test]
 fn scenario_is_a_trace_and_its_failed_expectation_leads_to_a_request() {
-    // The run waits only seconds for its spans, and their threads give way to the clusters of other tests.
-    crate::support::run_alone();
     let environment = TestEnvironment::new();
     let collector = Collector::start();
     let file = environment.path().join("scenario.toml");
