@@ -3,6 +3,7 @@
 use std::io;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use crate::support::cluster::{SKEIN, json_string};
 use crate::support::{Cluster, Reply, Request, SetOnDrop, TIMEOUT, eventually};
@@ -173,10 +174,23 @@ fn requests_at_every_edge_wait_for_a_slow_machine_start() {
     }
 }
 
+/// The time between two checks for idle Machines, after [`shorten_rounds_of_autostop`].
+const ROUND: Duration = Duration::from_secs(3);
+
+/// Restarts `iad-1` with the new setting.
+fn shorten_rounds_of_autostop(cluster: &Cluster) {
+    let file = cluster.data_dir("iad-1").join("node.toml");
+    let mut config: toml::Table = std::fs::read_to_string(&file).unwrap().parse().unwrap();
+    config["autostop_interval_ms"] = i64::try_from(ROUND.as_millis()).unwrap().into();
+    std::fs::write(&file, config.to_string()).unwrap();
+    cluster.skein(&["node", "restart", "iad-1"]).expect_success();
+}
+
 #[test]
 fn datagrams_start_a_machine_and_keep_it_running() {
     require!("python3");
     let cluster = Cluster::up(&["--regions", "iad", "--isolation", "portable", "--no-demo"]);
+    shorten_rounds_of_autostop(&cluster);
     let endpoint = deploy_echo(&cluster, "iad", "")[0];
     let config = cluster.environment.path().join("echo/fly.toml");
     let autostop = "auto_stop_machines = \"stop\"\nauto_start_machines = true\n[[services.ports]]";
@@ -193,10 +207,10 @@ fn datagrams_start_a_machine_and_keep_it_running() {
     responder(&client(endpoint));
     let started = machine();
     let since = crate::support::now();
-    // Five queries a second, for longer than two rounds of autostop in a testbed.
-    while crate::support::now() - since < std::time::Duration::from_secs(22) {
+    // Five queries a second, for longer than two rounds of autostop.
+    while crate::support::now() - since < ROUND * 2 + Duration::from_secs(2) {
         responder(&client(endpoint));
-        std::thread::sleep(std::time::Duration::from_millis(200));
+        std::thread::sleep(Duration::from_millis(200));
     }
     assert_eq!(machine()["events"], started["events"], "the Machine has not stopped");
 }
