@@ -9,8 +9,8 @@ use std::path::Path;
 use serde_json::Value;
 
 use crate::support::cluster::json_string;
+use crate::support::tls::{client_trusting, send_over_tls, shared_endpoint};
 use crate::support::{Cluster, Request};
-use crate::tls::{client_trusting, send_over_tls, shared_endpoint};
 
 /// The address of the CDN's client.
 const VISITOR: &str = "198.51.100.7";

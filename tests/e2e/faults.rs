@@ -11,8 +11,8 @@ use skein_clock::unix_ms;
 
 use crate::support::cluster::json_string;
 use crate::support::process::{pids_with_env, signal};
+use crate::support::tls::{client_trusting, send_over_tls, shared_endpoint};
 use crate::support::{Cluster, Request, TIMEOUT, eventually};
-use crate::tls::{client_trusting, send_over_tls, shared_endpoint};
 
 /// Returns the region that answers a request with `fly-prefer-region: lhr`, or the error.
 fn answering_region(endpoint: std::net::SocketAddr) -> Result<String, String> {

@@ -77,7 +77,6 @@ mod tls;
 mod top;
 mod udp;
 mod unheard_nodes;
-mod version;
 mod volumes;
 mod waiting_faults;
 mod workloads;

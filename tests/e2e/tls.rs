@@ -1,29 +1,14 @@
 //! Tests of TLS with the cluster's own certificate authority and with imported certificates.
 
-use std::io::{Read, Write};
-use std::net::{SocketAddr, TcpStream};
+use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
 
-use rustls::crypto::ring::default_provider;
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, ServerName};
-use rustls::{ClientConfig, ClientConnection, HandshakeKind, RootCertStore, StreamOwned};
+use rustls::{ClientConfig, HandshakeKind};
 
 use crate::support::Cluster;
 use crate::support::cluster::json_string;
-
-/// Returns a client configuration that trusts the certificate in a PEM file.
-pub(crate) fn client_trusting(file: &Path) -> Arc<ClientConfig> {
-    let mut roots = RootCertStore::empty();
-    roots.add(CertificateDer::from_pem_file(file).unwrap()).unwrap();
-    let config = ClientConfig::builder_with_provider(Arc::new(default_provider()))
-        .with_safe_default_protocol_versions()
-        .unwrap()
-        .with_root_certificates(roots)
-        .with_no_client_auth();
-    Arc::new(config)
-}
+use crate::support::tls::{client_trusting, send_over_tls, shared_endpoint};
 
 /// Returns the address that is mapped to port 443 of the shared address at a node.
 #[track_caller]
@@ -31,31 +16,9 @@ fn edge(cluster: &Cluster, node: &str) -> SocketAddr {
     shared_endpoint(cluster, "hello", "443", node)
 }
 
-/// Returns the address that is mapped to a port of the shared address at a node.
-#[track_caller]
-pub(crate) fn shared_endpoint(cluster: &Cluster, app: &str, port: &str, node: &str) -> SocketAddr {
-    let list = cluster.skein_json(&["endpoint", app, "--port", port, "--node", node, "--json"]);
-    json_string(&list[0]["connect"]).parse().unwrap()
-}
-
 /// Sends `GET /` for a host. Returns the answer and the kind of the TLS handshake.
 fn get(edge: SocketAddr, host: &str, config: &Arc<ClientConfig>) -> std::io::Result<(String, HandshakeKind)> {
     send_over_tls(edge, host, &format!("GET / HTTP/1.1\r\nhost: {host}\r\n"), config)
-}
-
-/// Connects with `name` as SNI and sends `head`, which lacks its final empty line.
-pub(crate) fn send_over_tls(
-    edge: SocketAddr,
-    name: &str,
-    head: &str,
-    config: &Arc<ClientConfig>,
-) -> std::io::Result<(String, HandshakeKind)> {
-    let client = ClientConnection::new(Arc::clone(config), ServerName::try_from(name.to_owned()).unwrap());
-    let mut stream = StreamOwned::new(client.unwrap(), TcpStream::connect(edge).unwrap());
-    write!(stream, "{head}connection: close\r\n\r\n")?;
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer)?;
-    Ok((answer, stream.conn.handshake_kind().unwrap()))
 }
 
 #[test]

@@ -15,6 +15,7 @@ pub(crate) mod process;
 pub(crate) mod rig;
 pub(crate) mod servers;
 pub(crate) mod streams_app;
+pub(crate) mod tls;
 
 use std::fmt::Debug;
 use std::sync::atomic::{AtomicBool, Ordering};

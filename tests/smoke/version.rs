@@ -1,13 +1,13 @@
 //! Tests that binaries and nodes tell which version they are.
 
-use crate::support::cluster::Cluster;
+use crate::clusters::two_regions;
 
 #[test]
 fn program_nodes_and_metrics_show_version_format_level_and_commit() {
     let version = env!("CARGO_PKG_VERSION");
     let level = skein_model::facts::NEWEST_LEVEL;
     let commit = Some(env!("SKEIN_BUILD_COMMIT")).filter(|commit| !commit.is_empty());
-    let cluster = Cluster::shared(&["--regions", "iad,lhr"]);
+    let cluster = two_regions();
 
     let program = cluster.skein_json(&["version", "--json"]);
     let nodes = cluster.skein_json(&["node", "list", "--json"]);
