@@ -5,10 +5,10 @@ set positional-arguments := true
 # In a static binary, the crate getrandom does not find the C library's function by itself. It would wait for /dev/random
 # instead, which can take minutes in a virtual machine without a source of entropy.
 static := '-Ctarget-feature=+crt-static --cfg=getrandom_backend="linux_getrandom"'
-servers := "images:: limits:: lost_server:: https_proxy:: releases::server_ server_network:: public_ports:: restored_cluster_store:: revocation:: anycast:: first_year:: full_disk:: geo_dns:: laptop:: network:: package:: ports:: wildcard:: refusals:: released:: removal:: replacement:: restarts:: telemetry::running_ upgrades::"
 
-# Each of these takes minutes, most of them with the host to itself.
-slow_rigs := "first_year:: upgrades:: replacement:: limits:: images::dockerfiles_ replicas:: dependencies::node_with_redis dependencies::python_with_postgres"
+# The test suites that `cargo test` leaves out, by tier. tests/layers checks that each is in one.
+ci_suites := "e2e acceptance servers sim"
+full_suites := "rigs explore soak planted"
 
 [private]
 default:
@@ -25,9 +25,9 @@ lint: fmt-check clippy doc
 fmt-check:
     cargo fmt --all --check
 
-# The lints, also of tests.
+# The lints, also of tests. `--all-targets` would leave out the suites with `test = false`.
 clippy:
-    cargo clippy --workspace --all-targets --locked -- -D warnings
+    cargo clippy --workspace --lib --bins --tests --test '*' --locked -- -D warnings
 
 # The documentation of the crates, in target/doc.
 doc:
@@ -49,40 +49,54 @@ workflows-check:
 test *args:
     .ci/count-tests cargo test --workspace --locked --no-fail-fast "$@"
 
-# The tests of CI: those, long simulations, other people's programs, and a part of the servers.
+# The tests of CI: those, and then the suites of `test-suites`.
 test-ci:
-    .ci/count-tests just ci-suites
+    .ci/count-tests just run-ci-tiers
 
 [private]
-ci-suites:
+run-ci-tiers:
     #!/usr/bin/env bash
     status=0
-    suite() { cargo test --workspace --locked --no-fail-fast "$@" || status=$?; }
-    suite
-    suite --test sim --test acceptance -- $(printf -- '--skip %s ' {{ slow_rigs }})
-    suite --test servers -- anycast:: full_disk:: geo_dns:: laptop:: ports:: released:: removal:: telemetry:: wildcard::
+    cargo test --workspace --locked --no-fail-fast || status=$?
+    just run-ci-suites || status=$?
     exit "$status"
 
-# The slow checks that CI leaves out: the fuzz targets compile, all planted bugs are found, and the slow rigs and the soak tests pass.
+# The end-to-end tests, other people's programs, servers and long simulations, or those whose names contain one of the words. Needs root and cargo-nextest.
+test-suites *words:
+    .ci/count-tests just run-ci-suites "$@"
+
+[private]
+run-ci-suites *words:
+    cargo nextest run --workspace --locked {{ prepend('--test=', ci_suites) }} "$@"
+
+# The slow checks that CI leaves out: the fuzz targets compile, all planted bugs are found, and all slow tests and scenarios pass.
 test-full:
     #!/usr/bin/env bash
     failed=()
-    for task in fuzz-check sim-planted chaos-planted test-slow-rigs test-store "test --test planted --test soak"; do
+    for task in fuzz-check sim-planted chaos-planted test-slow test-store test-scenarios test-systemd; do
         just $task || failed+=("just $task")
     done
     [ "${#failed[@]}" -eq 0 ] || { printf 'failed: %s\n' "${failed[@]}" >&2; exit 1; }
 
-# The first year, upgrades and replacements of servers, limits in QEMU, builds of Dockerfiles, PostgreSQL with replicas, and two further pairs of a client and a database.
-test-slow-rigs:
-    .ci/count-tests cargo test --workspace --locked --no-fail-fast --test acceptance --test servers -- {{ slow_rigs }}
+# The slow rigs, the searches of `skein chaos explore`, the soak tests and the planted slow-down.
+test-slow:
+    .ci/count-tests cargo test --workspace --locked --no-fail-fast {{ prepend('--test=', full_suites) }}
 
-# The tests that start nodes as on servers, each with its own directory or network. `test-ci` has only a part of those with SSH.
+# The first year, upgrades and replacements of servers, the package, limits in QEMU, Dockerfiles, and databases with their clients.
+test-slow-rigs:
+    just test --test rigs
+
+# The tests that set servers up through SSH, without the slow rigs.
 test-servers:
-    .ci/count-tests cargo test --workspace --locked --no-fail-fast --test e2e --test acceptance --test servers -- {{ servers }}
+    just test --test servers
+
+# All built-in scenarios, with the sample app.
+test-scenarios:
+    cargo run --locked -- chaos run all
 
 # The checks of histories against PostgreSQL and etcd, and `skein chaos explore` against five bugs and 20 seeds without any.
 test-explore *names:
-    cargo test --workspace --locked --test explore -- --nocapture --test-threads 4 "$@"
+    cargo test --workspace --locked --test explore -- --nocapture "$@"
 
 # Histories of the cluster store under partitions, kills, joins and removals, for so many seeds. CI runs the first.
 test-store seeds="50":

@@ -16,7 +16,7 @@ jobs:
       matrix:
         command: [.ci/run, just test-full]
     runs-on: ubuntu-24.04
-    timeout-minutes: 180
+    timeout-minutes: 360
     # The tests need Debian's packages, and root with the right to create namespaces.
     container:
       image: rust:1.95.0-bookworm

@@ -260,6 +260,11 @@ impl Graph {
         self.members.iter().map(|id| (self.name(id), manifest(id).parent().unwrap().to_owned())).collect()
     }
 
+    /// Returns the libraries, binaries and test suites of all crates of the workspace.
+    pub(crate) fn targets(&self) -> impl Iterator<Item = &Value> {
+        self.members.iter().flat_map(|id| self.packages[id]["targets"].as_array().unwrap())
+    }
+
     /// Returns the directory of the top level that has this crate of the workspace.
     fn top_directory(&self, name: &str) -> String {
         let directory = &self.directories()[name];

@@ -1,4 +1,4 @@
-//! Tests of the source's structure: crates form layers, and so do the files of each crate.
+//! Tests of the source's structure: crates form layers, and so do the files of each crate. Each test is in a tier.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking, its helpers too")]
 
@@ -7,6 +7,7 @@ use crate::module_graph::ModuleGraph;
 
 mod crates;
 mod module_graph;
+mod tiers;
 
 /// The maximum number of files in an import cycle. Such files can only be read, tested and changed together. Two are
 /// allowed, such as a type and its only user.

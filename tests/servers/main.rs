@@ -7,18 +7,15 @@
 mod support;
 
 mod anycast;
-mod first_year;
 mod full_disk;
 mod geo_dns;
 mod laptop;
 mod network;
-mod package;
 mod ports;
 mod refusals;
 mod released;
 mod removal;
-mod replacement;
 mod telemetry;
-mod upgrades;
 mod wildcard;
+#[allow(dead_code, reason = "the slow rigs use the rest")]
 mod world;

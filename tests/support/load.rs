@@ -1,6 +1,9 @@
 //! Limits how many tests have clusters at once, so that tests with load do not disturb the others.
 //!
 //! A test has its share of the host from its first cluster or browser until its thread ends.
+//!
+//! Under nextest each test is a process of its own, so these locks have no effect. There `.config/nextest.toml` gives
+//! the shares, and a test fails if it asks for more than it gets.
 
 use std::cell::OnceCell;
 use std::sync::{Condvar, Mutex};
@@ -38,20 +41,37 @@ fn take(count: u32) -> u32 {
     TAKEN.with(|taken| taken.get_or_init(wait).0)
 }
 
+#[track_caller]
+fn expect_nextest_group(groups: &[&str]) {
+    if super::env("NEXTEST").is_some() {
+        let group = super::env("NEXTEST_TEST_GROUP").unwrap_or_default();
+        assert!(
+            groups.contains(&group.as_str()),
+            "add this test to the group {:?} in .config/nextest.toml",
+            groups[0]
+        );
+    }
+}
+
 /// Waits until no other test runs, and lets none begin until this one ends.
+#[track_caller]
 pub(crate) fn run_alone() {
+    expect_nextest_group(&["alone"]);
     assert_eq!(take(ALL), ALL, "the test has already begun");
 }
 
 /// Lets fewer tests run beside this one.
+#[track_caller]
 pub(crate) fn run_with_load() {
+    expect_nextest_group(&["load", "alone"]);
     assert!(take(LOAD) >= LOAD, "the test has already begun");
 }
 
 /// Waits for the shares that the tests of this binary usually need.
 pub(crate) fn run_beside_others() {
     take(match env!("CARGO_CRATE_NAME") {
-        "soak" | "servers" => LOAD,
+        "soak" | "servers" | "rigs" => LOAD,
+        "explore" => 3,
         "acceptance" => 2,
         _ => 1,
     });

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use crate::images::add_python;
+use crate::dockerfiles::add_python;
 use crate::support::postgres::add_postgres;
 use crate::support::rig::Rig;
 use crate::support::run_alone;
