@@ -31,6 +31,7 @@ mod postgres;
 mod prometheus;
 mod protocols_in_tls;
 mod proxy_protocol;
+mod readme;
 mod slow;
 mod snapshot;
 mod traces;

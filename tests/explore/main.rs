@@ -46,8 +46,7 @@ impl Example {
     /// Runs `skein chaos` with a scenario that has this text, and returns its JSON.
     fn chaos(&self, args: &str, scenario: &str, exit_code: i32) -> Value {
         let file = self.environment.path().join("example/test.toml");
-        // Several clusters share this host.
-        fs::write(&file, format!("{scenario}\n[expect]\nagree_within = '20s'")).unwrap();
+        fs::write(&file, scenario).unwrap();
         let result = run(
             self.environment.command().arg("chaos").args(args.split(' ')).arg(file).arg("--json"),
             TIMEOUT,
@@ -86,7 +85,7 @@ impl Example {
 #[test]
 fn system_postgres_has_stale_reads_only_at_its_replica() {
     const LAG: &str = "[[fault]]\nat = '2s'\nfor = '4s'\ninject = 'partition db@iad db@lhr'";
-    let orders = Example::new("orders", "orders.toml");
+    let orders = Example::new("orders", "guarantees.toml");
     orders.row(
         "PostgreSQL, reads from a replica",
         &(orders.with_bug("replica-read") + LAG),
@@ -111,7 +110,7 @@ fn system_etcd_is_linearizable_unless_its_reads_are_serializable() {
 
 /// `symptoms` has words of the expectations that the bug can break first.
 fn find(bug: &str, symptoms: &[&str]) {
-    let orders = Example::new("orders", "orders.toml");
+    let orders = Example::new("orders", "guarantees.toml");
     let json = orders.chaos("explore --seed 1", &orders.with_bug(bug), 1);
     let failure = &json["failure"];
     let expected = json_string(&failure["expected"]);
@@ -134,10 +133,14 @@ fn find(bug: &str, symptoms: &[&str]) {
 /// Explores the sample app with a check that passes if `condition` holds for the number of the run.
 fn explore_with_check(condition: &str) -> Value {
     let scenario = format!(
-        "title = 'Rare'\ncluster.regions = ['iad', 'lhr']
+        "title = 'Rare'\ncluster.regions = ['iad', 'lhr']\nexpect.agree_within = '20s'
         [[check]]\nshell = 'echo >> runs; test $(wc -l < runs) {condition}'"
     );
-    Example::new("orders", "orders.toml").chaos("explore --faults latency --for 1s --repeats 1", &scenario, 1)
+    Example::new("orders", "guarantees.toml").chaos(
+        "explore --faults latency --for 1s --repeats 1",
+        &scenario,
+        1,
+    )
 }
 
 #[test]
@@ -182,7 +185,7 @@ fn bug_of_never_reconnecting_is_found() {
 
 /// Each seed has one run without faults and one with five.
 fn survive(seeds: std::ops::RangeInclusive<u32>) {
-    let orders = Example::new("orders", "orders.toml");
+    let orders = Example::new("orders", "guarantees.toml");
     for seed in seeds {
         let json = orders.chaos(&format!("explore --for 1s --seed {seed}"), &orders.scenario, 0);
         eprintln!(

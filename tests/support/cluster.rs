@@ -85,21 +85,21 @@ impl TestEnvironment {
         command.env("SKEIN_BUILDER", self.path().join("missing/docker")).env("DOCKER_CONFIG", self.path());
     }
 
-    /// Returns a `skein` command that runs as the ordinary user `user`.
+    /// Returns a command that runs `program` as the ordinary user `user`.
     ///
     /// The command gets its own mount namespace, so these bind mounts do not affect the host:
     /// - a `/dev/net/tun` that every user may open;
-    /// - the binary, at a path that `user` can reach;
+    /// - the binary, as `skein` in the temporary directory, where `user` can reach it;
     /// - `/etc/subuid` and `/etc/subgid` with subordinate ids for [`User::WithSubordinateIds`].
-    fn command_as(&self, user: &str) -> Command {
+    pub(crate) fn program_as(&self, user: &str, program: &Path) -> Command {
         let script = "dir=$0 program=$1 user=$2; shift 2; \
                       [ -e $dir/tun ] || mknod -m 0666 $dir/tun c 10 200; mount --bind $dir/tun /dev/net/tun; \
                       touch $dir/skein; mount --bind $program $dir/skein; \
                       echo games:200000:65536 >$dir/ids; \
                       for file in /etc/subuid /etc/subgid; do mount --bind $dir/ids $file; done; \
-                      exec setpriv --reuid $user --regid $(id -g $user) --clear-groups $dir/skein \"$@\"";
+                      exec setpriv --reuid $user --regid $(id -g $user) --clear-groups \"$@\"";
         let mut command = Command::new("unshare");
-        command.args(["--mount", "sh", "-ec", script]).arg(self.path()).args([SKEIN, user]);
+        command.args(["--mount", "sh", "-ec", script]).arg(self.path()).args([SKEIN, user]).arg(program);
         self.set_environment(&mut command);
         command.env("HOME", "/tmp");
         command
@@ -108,8 +108,8 @@ impl TestEnvironment {
     pub(crate) fn command_as_user(&self, user: User) -> Command {
         match user {
             User::Root => self.command(),
-            User::Nobody => self.command_as("nobody"),
-            User::WithSubordinateIds => self.command_as("games"),
+            User::Nobody => self.program_as("nobody", &self.path().join("skein")),
+            User::WithSubordinateIds => self.program_as("games", &self.path().join("skein")),
         }
     }
 
