@@ -171,7 +171,7 @@ fn first_command_serves_the_sample_app_and_the_transcript_after_it_is_true() {
     let reply = Request::get(address, "/").header("host", "hello.localhost").expect_success();
     assert_eq!(reply.field("app"), "hello");
     signal(pid, "INT");
-    assert_eq!(exit_code(&output), 0);
+    assert_eq!(exit_code(&output), 130, "128 + SIGINT, as in a shell");
 
     assert_eq!(terminal.paste(&transcript("## Launch, break, see why")), 0);
 }
