@@ -7,7 +7,7 @@ set positional-arguments := true
 static := '-Ctarget-feature=+crt-static --cfg=getrandom_backend="linux_getrandom"'
 
 # The test suites that `cargo test` leaves out, by tier. tests/layers checks that each is in one.
-ci_suites := "e2e acceptance servers sim"
+ci_suites := "e2e acceptance servers sim config_memory"
 full_suites := "rigs explore soak planted"
 
 [private]

@@ -278,8 +278,12 @@ fn assert_kinds(fixture: &Fixture, snapshot: Id) {
 
 #[test]
 fn file_with_the_bytes_of_the_empty_tree_spoils_no_backup_and_no_pruning() {
-    // The file first comes by way of the local disk, or with a draft.
+    // The file first comes by way of the local disk.
     save_and_prune(&[(true, false), (true, true), (false, true), (false, false), (true, true)]);
+}
+
+#[test]
+fn file_with_the_bytes_of_the_empty_tree_may_first_come_with_a_draft() {
     save_and_prune(&[(true, true), (true, false)]);
 }
 
