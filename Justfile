@@ -82,7 +82,7 @@ test-full:
 test-slow:
     .ci/count-tests cargo test --workspace --locked --no-fail-fast {{ prepend('--test=', full_suites) }}
 
-# The first year, upgrades and replacements of servers, the package, limits in QEMU, Dockerfiles, and databases with their clients.
+# The first year, upgrades, replacements and refusals of servers, the package, limits in QEMU, Dockerfiles, and databases with their clients.
 test-slow-rigs:
     just test --test rigs
 

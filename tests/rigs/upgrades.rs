@@ -164,7 +164,7 @@ fn upgrade_that_fails_breaks_off_or_meets_another_leaves_one_working_version() {
     servers[0].imitate_systemd();
     world.init(&servers[0]);
     streams_app::deploy(&world.laptop, "");
-    world.laptop.write("/root/bin/ssh", include_str!("../servers/breaking_ssh.py"));
+    world.laptop.write("/root/bin/ssh", include_str!("breaking_ssh.py"));
     world.run("chmod 755 /root/bin/ssh; cp /opt/bin/skein /root/next");
     let edit = "cd /etc/systemd/system; rm skein-machines.service; mkdir skein.service.d
         echo '# mine' > skein.service.d/override.conf; sed -i 's/=262144/=9999/; /Type=notify/d' skein.service";
