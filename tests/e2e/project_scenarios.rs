@@ -162,7 +162,7 @@ fn slow_nodes_fail_only_a_run_with_the_sample_app_or_with_an_explicit_limit() {
         [[step]]
         at = '0s'
         shell = '''
-            node=$(grep -o 'pid[^,]*' $SKEIN_HOME/*/lhr-1/bound.json | tr -cd 0-9)
+            node=$(grep -o 'pid[^,]*' $SKEIN_HOME/chaos/nodes/lhr-1/bound.json | tr -cd 0-9)
             kill -STOP $node; sleep 8; kill -CONT $node'''";
     for (keys, exit_code, words) in [
         (OWN_APP.to_owned(), 0, "✓ all nodes agree 60.0 s after healing: after "),
