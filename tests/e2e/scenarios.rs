@@ -240,13 +240,20 @@ mod scenario_of_the_library_survives {
         ($($name:ident)*) => { $(#[test] fn $name() { assert_survives(stringify!($name)); })* };
     }
     tests!(node_dies half_an_answer missed_deploy two_tenants lasting_deadlock cloned_server bad_deploy);
-    tests!(death_in_a_deploy stale_edge closed_laptop);
+    tests!(death_in_a_deploy stale_edge);
 
     /// This one limits the time of a restart.
     #[test]
     fn database_restarts() {
         crate::support::run_alone();
         assert_survives("database_restarts");
+    }
+
+    /// This one needs its deploy to begin within the 3 s after which it is killed.
+    #[test]
+    fn closed_laptop() {
+        crate::support::run_alone();
+        assert_survives("closed_laptop");
     }
 
     fn assert_survives(test: &str) {
