@@ -219,7 +219,7 @@ impl<'a> Timeline<'a> {
 
     /// Applies the result of a task. An injected fault is healed at its time.
     fn apply(&mut self, state: &mut RunState, joined: Result<Event, JoinError>) -> Option<TimelineEntry> {
-        // No task is aborted while the run lasts. Whatever waits for one that has panicked would never begin.
+        // Tasks are never aborted, so an error is a panic. Ignoring it would leave later steps waiting for ever.
         let event = joined.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()));
         let at = self.context.clock.elapsed();
         match event {
