@@ -92,7 +92,6 @@ fn duplicate(descriptor: RawFd) -> Option<OwnedFd> {
 
 #[cfg(test)]
 mod tests {
-    use socket2::SockFilter;
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     use tokio::net::{TcpListener, TcpStream};
     use tokio::time::timeout;
@@ -107,14 +106,23 @@ mod tests {
         (listener.accept().await.unwrap().0, peer)
     }
 
+    /// Demands a higher time to live than any packet has. A socket filter would need root on some kernels.
+    #[allow(unsafe_code, reason = "the call reads `length` bytes of an integer")]
+    fn drop_incoming_packets(socket: &TcpStream) {
+        let min_ttl: libc::c_int = 255;
+        let (value, length) = ((&raw const min_ttl).cast(), size_of_val(&min_ttl) as libc::socklen_t);
+        let result =
+            unsafe { libc::setsockopt(socket.as_raw_fd(), libc::IPPROTO_IP, libc::IP_MINTTL, value, length) };
+        assert_eq!(result, 0, "{}", io::Error::last_os_error());
+    }
+
     #[tokio::test]
     async fn sweep_aborts_only_the_connection_whose_peer_has_vanished() {
         let (idle, _idle_peer) = connection().await;
         let (mut blocked, _peer_that_does_not_read) = connection().await;
         while timeout(Duration::from_millis(200), blocked.write_all(&[0; 64 << 10])).await.is_ok() {}
         let (mut dead, vanished_peer) = connection().await;
-        let drop_all = SockFilter::new((libc::BPF_RET | libc::BPF_K) as u16, 0, 0, 0);
-        SockRef::from(&vanished_peer).attach_filter(&[drop_all]).unwrap();
+        drop_incoming_packets(&vanished_peer);
         dead.write_all(b"query").await.unwrap();
 
         let sweeping = async {
