@@ -63,7 +63,8 @@ impl Node {
         listens_within: Duration,
         isolation: Isolation,
     ) -> Self {
-        let settings = MachinesConfig { adopt_grace, listens_within, isolation, ..settings(dir.path()) };
+        let settings =
+            MachinesConfig { adopt_grace, listens_within, isolation, ..settings(dir.path()).await };
         Self::start(dir, settings).await
     }
 
@@ -124,9 +125,20 @@ impl Node {
     }
 }
 
+/// Opens the store in `dir`. The tasks of a node that has ended in this process can hold it for a moment longer.
+pub(crate) async fn open_store(dir: &Path) -> Store {
+    let mut store = None;
+    eventually(|| {
+        store = Some(Store::open(&dir.join("machines.redb")).map_err(|error| error.to_string())?);
+        Ok(())
+    })
+    .await;
+    store.unwrap()
+}
+
 /// The default settings of a node in `dir`.
-pub(crate) fn settings(dir: &Path) -> MachinesConfig {
-    let store = Store::open(&dir.join("machines.redb")).unwrap();
+pub(crate) async fn settings(dir: &Path) -> MachinesConfig {
+    let store = open_store(dir).await;
     let name = "iad-1".parse().unwrap();
     let region = "iad".parse().unwrap();
     MachinesConfig {

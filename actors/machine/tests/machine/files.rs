@@ -96,7 +96,8 @@ async fn app_starts_in_its_working_directory_wherever_that_is() {
         make_readable_by_all_users(directory.path());
         let dir = tempfile::tempdir().unwrap();
         let working_dir = directory.path().to_owned();
-        let settings = MachinesConfig { working_dir, isolation: Isolation::Netns, ..settings(dir.path()) };
+        let settings =
+            MachinesConfig { working_dir, isolation: Isolation::Netns, ..settings(dir.path()).await };
         let node = Node::start(dir, settings).await;
         let id = machine(&node, json!({})).await;
         let output = run(&node, id, "pwd; cat server.js").await;

@@ -12,12 +12,11 @@ use skein_machine::{Exec, MachineError, MachinesConfig, VolumeApps};
 use skein_model::facts::{Fact, Facts, Settings, Volume};
 use skein_model::machine::MachineState;
 use skein_model::{AppId, NodeNumber, VolumeId};
-use skein_storage::store::Store;
 use skein_testing as testing;
 use ulid::Ulid;
 
 use crate::common::{
-    Node, TEST_TIMEOUT, create_request, make_readable_by_all_users, settings, update_request,
+    Node, TEST_TIMEOUT, create_request, make_readable_by_all_users, open_store, settings, update_request,
 };
 
 /// The app of [`create_request`].
@@ -104,7 +103,7 @@ async fn store_of_an_older_release_tells_unused_volumes_from_lost_ones() {
         fs::remove_dir(directory(&node, number)).unwrap();
     }
     let dir = node.end().await;
-    let store = Store::open(&dir.path().join("machines.redb")).unwrap();
+    let store = open_store(dir.path()).await;
     for number in [1, 2, 3] {
         assert!(store.delete("volume_folders", id(number).as_str()).await.unwrap());
     }
@@ -123,7 +122,8 @@ async fn machine_gets_only_the_volumes_of_its_app() {
     let dir = tempfile::tempdir().unwrap();
     let apps = [(id(1), APP), (id(2), AppId(Ulid(8)))];
     let app_of = move |volume| apps.iter().find(|(id, _)| *id == volume).map(|(_, app)| *app);
-    let settings = MachinesConfig { volume_apps: Some(VolumeApps(Arc::new(app_of))), ..settings(dir.path()) };
+    let settings =
+        MachinesConfig { volume_apps: Some(VolumeApps(Arc::new(app_of))), ..settings(dir.path()).await };
     let node = Node::start(dir, settings).await;
     let machine = node.create(config("true", 1)).await.id;
     for number in [2, 3] {
