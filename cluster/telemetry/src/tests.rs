@@ -34,8 +34,25 @@ fn error_about_an_invalid_filter_shows_the_filter() {
     assert!(format!("{error:#}").contains("skein=nonsense"), "{error:#}");
 }
 
+/// Set in the child process that [`spans_that_are_neither_logged_nor_exported_are_disabled`] starts.
+const CHILD_PROCESS: &str = "SKEIN_TEST_OWN_PROCESS";
+
+/// The test runs itself again in a child process: while the subscriber of another test wants a level, its spans are
+/// enabled in the whole process.
 #[test]
+#[expect(clippy::disallowed_methods, reason = "the variable tells the child process from the test run")]
 fn spans_that_are_neither_logged_nor_exported_are_disabled() {
+    if std::env::var(CHILD_PROCESS).is_ok() {
+        return only_wanted_spans_are_enabled();
+    }
+    let test = "tests::spans_that_are_neither_logged_nor_exported_are_disabled";
+    let mut command = std::process::Command::new(std::env::current_exe().unwrap());
+    let child = command.args(["--exact", test]).env(CHILD_PROCESS, "1").output().unwrap();
+    let report = String::from_utf8_lossy(&child.stdout);
+    assert!(child.status.success() && report.contains("1 passed"), "{report}");
+}
+
+fn only_wanted_spans_are_enabled() {
     let config = config("info");
     let collector = TestCollector::start([]);
     let exporter = start(&environment(&[&collector.url], &[]));
