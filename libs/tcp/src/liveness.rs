@@ -110,7 +110,8 @@ mod tests {
     #[allow(unsafe_code, reason = "the call reads `length` bytes of an integer")]
     fn drop_incoming_packets(socket: &TcpStream) {
         let min_ttl: libc::c_int = 255;
-        let (value, length) = ((&raw const min_ttl).cast(), size_of_val(&min_ttl) as libc::socklen_t);
+        let value = (&raw const min_ttl).cast();
+        let length = size_of_val(&min_ttl) as libc::socklen_t;
         let result =
             unsafe { libc::setsockopt(socket.as_raw_fd(), libc::IPPROTO_IP, libc::IP_MINTTL, value, length) };
         assert_eq!(result, 0, "{}", io::Error::last_os_error());
