@@ -12,6 +12,7 @@ pub mod chitchat_cluster;
 pub mod demand;
 pub mod detector;
 pub mod facts;
+pub mod failover;
 pub mod figures;
 pub mod fit;
 pub mod gossip;

@@ -7,9 +7,10 @@ use clap::{Parser, Subcommand};
 use skein_entropy::Entropy;
 use skein_model::Random;
 use skein_model::random::Seed;
+use skein_sim::failover::Case;
 use skein_sim::run::{Plan, shrink};
 use skein_sim::world::IncidentCounts;
-use skein_sim::{figures, fit, releases};
+use skein_sim::{failover, figures, fit, releases};
 
 #[derive(Debug, Parser)]
 #[command(name = "skein-sim", about = "Simulates many nodes on a virtual clock and network")]
@@ -55,6 +56,14 @@ enum Command {
         #[arg(long, default_value_t = 1_000)]
         count: u64,
     },
+    /// Counts avoidable failures and detours of requests. Prints the cases that exceed the manual's bounds.
+    Failover {
+        /// Runs only the cases that have all these words, such as `hangs quiet post`.
+        words: Vec<String>,
+        /// Runs few cases, which have every pair of properties.
+        #[arg(long)]
+        pairs: bool,
+    },
     /// Measures gossip for several cluster sizes and loss rates, and writes a table and a plot.
     Figures {
         /// The output directory.
@@ -95,6 +104,18 @@ fn main() -> anyhow::Result<ExitCode> {
         }
         Command::Seeds { first, count } => Ok(run_seeds(first..first + count)),
         Command::Releases { first, count } => Ok(run_releases(first..first + count)),
+        Command::Failover { words, pairs } => {
+            let mut cases = if pairs { Case::pairs() } else { Case::all() };
+            cases.retain(|case| {
+                words.iter().all(|word| case.to_string().split(' ').any(|known| known == word))
+            });
+            anyhow::ensure!(
+                !cases.is_empty(),
+                "no case has the words {words:?}; one is `{}`",
+                Case::all()[0]
+            );
+            Ok(run_failover(&cases))
+        }
         Command::Figures { out, nodes, loss } => {
             let mut figures = Vec::new();
             for nodes in nodes {
@@ -188,5 +209,26 @@ fn run_releases(seeds: std::ops::Range<u64>) -> ExitCode {
     }
     counts.iter().for_each(|(what, count)| println!("{count:>7} {what}"));
     println!("{failed} of {} seeds failed", seeds.count());
+    if failed > 0 { ExitCode::FAILURE } else { ExitCode::SUCCESS }
+}
+
+#[expect(clippy::print_stdout, reason = "the command prints the failed cases")]
+fn run_failover(cases: &[Case]) -> ExitCode {
+    let mut total = failover::Verdict::default();
+    let mut failed = 0;
+    for case in cases {
+        let verdict = failover::run(*case);
+        total.requests += verdict.requests;
+        total.failures += verdict.failures;
+        total.detours += verdict.detours;
+        if let Some(first) = verdict.violations.first() {
+            println!("case {case}: {} outside the bounds, first {first}", verdict.violations.len());
+            failed += 1;
+        }
+    }
+
+    let failover::Verdict { requests, failures, detours, .. } = total;
+    println!("{requests} requests, {failures} avoidable failures, {detours} avoidable detours");
+    println!("{failed} of {} cases exceed the bounds", cases.len());
     if failed > 0 { ExitCode::FAILURE } else { ExitCode::SUCCESS }
 }
