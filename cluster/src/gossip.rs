@@ -284,7 +284,7 @@ impl Membership for Gossip {
     fn set_machines(&self, records: &OrdMap<MachineId, MachineRecord>) -> Result<(), ValueTooLong> {
         let mut machines = BTreeMap::new();
         for (id, record) in records {
-            machines.insert(*id, entry::to_text(record)?);
+            machines.insert(*id, entry::bytes_to_text(&record.encode())?);
         }
         self.write(|own| {
             let changed = own.machines != machines;

@@ -6,9 +6,12 @@ use imbl::OrdMap;
 use skein_cluster::backhaul::{Backhaul, PeerRecord};
 use skein_cluster::gossip::{Gossip, Membership as _};
 use skein_machine::Machines;
+use skein_model::MachineId;
 use skein_model::NodeNumber;
+use skein_model::facts::FAILOVER_LEVEL;
 use skein_model::facts::{Facts, LARGE_CLUSTER};
 use skein_model::key::NodeRecord;
+use skein_model::record::{MachineRecord, Standing};
 use skein_progress as progress;
 use skein_storage::cluster_store::ClusterStore;
 use tokio::sync::watch;
@@ -84,9 +87,23 @@ pub(super) async fn nodes(
     }
 }
 
+/// The records without what some nodes of a cluster at this format level can't read.
+pub(crate) fn readable_at(
+    level: u32,
+    records: &OrdMap<MachineId, MachineRecord>,
+) -> OrdMap<MachineId, MachineRecord> {
+    if level >= FAILOVER_LEVEL {
+        return records.clone();
+    }
+    records
+        .values()
+        .map(|record| (record.id, MachineRecord { standing: Standing::Normal, ..record.clone() }))
+        .collect()
+}
+
 /// Gives gossip the current records of the Machines. They stay borrowed meanwhile, so that they cannot overwrite later ones.
-fn gossip_machines(machines: &Machines, gossip: &Gossip) {
-    let result = gossip.set_machines(&machines.records().borrow());
+fn gossip_machines(machines: &Machines, gossip: &Gossip, level: u32) {
+    let result = gossip.set_machines(&readable_at(level, &machines.records().borrow()));
     progress::record(&result);
     if let Err(error) = result {
         tracing::error!(%error, "a Machine's record can't be gossiped");
@@ -103,10 +120,15 @@ fn gossip_record(record: &watch::Receiver<NodeRecord>, gossip: &Gossip) {
 }
 
 /// Publishes the records of this node's Machines through gossip until cancelled.
-pub(super) async fn machines(machines: Machines, gossip: Gossip, cancel: CancellationToken) {
+pub(super) async fn machines(
+    machines: Machines,
+    gossip: Gossip,
+    cluster_store: ClusterStore,
+    cancel: CancellationToken,
+) {
     let mut records = machines.records();
     loop {
-        gossip_machines(&machines, &gossip);
+        gossip_machines(&machines, &gossip, cluster_store.state().level());
         tokio::select! {
             () = cancel.cancelled() => return,
             changed = records.changed() => if changed.is_err() { return },

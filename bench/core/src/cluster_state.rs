@@ -45,6 +45,7 @@ impl ClusterState {
 fn node_state(node: u64, machines: impl Iterator<Item = u64>) -> NodeFacts {
     let region = REGIONS[node as usize % REGIONS.len()];
     let record = |id| MachineRecord {
+        standing: Default::default(),
         id: MachineId::from_bits(id),
         app: APP,
         group: ProcessGroup::default_group(),

@@ -35,13 +35,39 @@ pub struct MachineRecord {
     /// Duration of the last start until the Machine was started and healthy, in milliseconds. While the
     /// Machine is suspended, the duration of its last resume. 0 if there was none.
     pub start_ms: u32,
+    /// Only [`Self::encode`] writes this, because the first version of the format lacks it.
+    #[serde(skip)]
+    pub standing: Standing,
 }
+
+/// Why a Machine that runs and passes its checks should get requests only if no other can take them. Gossip carries the
+/// position of a variant, so a new one is the last.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub enum Standing {
+    #[default]
+    Normal,
+    /// A check has failed lately, and has not passed often enough since.
+    OnProbation,
+    /// Autostop waits for its requests to end. Its record says `stopping`, but its process runs.
+    Withdrawn,
+}
+
+/// The second version, which nodes read from format level 6 on.
+const WITH_STANDING: codec::Format<(MachineRecord, Standing)> =
+    codec::Format::with_older_versions("Machine record", 2, |version, bytes| {
+        (version == 1).then(|| Ok((codec::decode_body(bytes)?, Standing::Normal)))
+    });
 
 crate::formats! { MachineRecord: "Machine record", }
 
 impl MachineRecord {
+    /// Uses the first version of the format where it suffices.
     pub fn encode(&self) -> Vec<u8> {
-        codec::encode(self)
+        if self.standing == Standing::Normal {
+            codec::encode(self)
+        } else {
+            WITH_STANDING.encode(&(self.clone(), self.standing))
+        }
     }
 
     /// Decodes a record.
@@ -53,7 +79,8 @@ impl MachineRecord {
         if bytes.len() > MAX_RECORD {
             return Err(CodecError::Malformed(format!("{} bytes are more than {MAX_RECORD}", bytes.len())));
         }
-        codec::decode(bytes)
+        let (record, standing) = WITH_STANDING.decode(bytes)?;
+        Ok(Self { standing, ..record })
     }
 
     /// Whether the proxy may send new requests to the Machine.
@@ -91,6 +118,17 @@ mod tests {
             if let Ok(record) = MachineRecord::decode(&bytes) {
                 prop_assert_eq!(MachineRecord::decode(&record.encode()).unwrap(), record);
             }
+        }
+    }
+
+    #[test]
+    fn only_a_record_with_a_standing_needs_the_second_version() {
+        for (standing, version) in
+            [(Standing::Normal, 1), (Standing::OnProbation, 2), (Standing::Withdrawn, 2)]
+        {
+            let record = MachineRecord { standing, ..crate::testing::record(1) };
+            assert_eq!(record.encode()[0], version);
+            assert_eq!(MachineRecord::decode(&record.encode()), Ok(record));
         }
     }
 }

@@ -24,17 +24,25 @@ pub(super) enum Skipped {
 
 /// Encodes a value as base64url text.
 pub(super) fn to_text<T: Encoded + Serialize>(value: &T) -> Result<String, ValueTooLong> {
-    let text = BASE64URL_NOPAD.encode(&codec::encode(value));
+    bytes_to_text(&codec::encode(value))
+}
+
+pub(super) fn bytes_to_text(bytes: &[u8]) -> Result<String, ValueTooLong> {
+    let text = BASE64URL_NOPAD.encode(bytes);
     if text.len() > MAX_VALUE { Err(ValueTooLong(text.len())) } else { Ok(text) }
 }
 
 /// Decodes a value from text.
 pub(super) fn from_text<T: Encoded + DeserializeOwned>(text: &str) -> Result<T, Skipped> {
+    decode_text(text, codec::decode)
+}
+
+pub(super) fn decode_text<T>(text: &str, decode: fn(&[u8]) -> Result<T, CodecError>) -> Result<T, Skipped> {
     if text.len() > MAX_VALUE {
         return Err(Skipped::Malformed);
     }
     let bytes = BASE64URL_NOPAD.decode(text.as_bytes()).map_err(|_| Skipped::Malformed)?;
-    codec::decode(&bytes).map_err(|error| match error {
+    decode(&bytes).map_err(|error| match error {
         CodecError::Version { .. } => Skipped::Version,
         CodecError::Empty | CodecError::Malformed(_) | CodecError::TrailingBytes(_) => Skipped::Malformed,
     })

@@ -323,7 +323,7 @@ impl KnownNode {
                 GossipKey::Machine(id) => {
                     let known = self.machines.get(&id);
                     machines.remove(&id);
-                    match entry::from_text::<MachineRecord>(&text) {
+                    match entry::decode_text(&text, MachineRecord::decode) {
                         Ok(record) if record.id == id => {
                             let unchanged = known.filter(|known| ***known == record).cloned();
                             machines.insert(id, unchanged.unwrap_or_else(|| Arc::new(record)));

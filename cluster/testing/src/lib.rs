@@ -19,7 +19,7 @@ use skein_model::facts::{Command, Entrance, Fact, Facts, JoinToken, Proposal, Sc
 use skein_model::key::NodeRecord;
 use skein_model::load::LoadClass;
 use skein_model::machine::{MachineConfig, MachineJson, MachineState};
-use skein_model::record::MachineRecord;
+use skein_model::record::{MachineRecord, Standing};
 use skein_model::{AppId, ConfigHash, MachineId, NodeNumber, OrgId, ProcessGroup, TokenId, VersionId};
 use ulid::Ulid;
 
@@ -64,6 +64,7 @@ pub fn record(id: u64) -> MachineRecord {
         number: 1,
         changed_ms: 0,
         start_ms: 0,
+        standing: Standing::Normal,
     }
 }
 
@@ -100,6 +101,7 @@ pub fn machine(id: MachineId, region: &str, config: MachineConfig) -> MachineJso
         cordoned: false,
         node: format!("{region}-1").parse().ok(),
         start_ms: 0,
+        standing: Standing::Normal,
         resume_ms: 0,
         user: None,
         error: None,

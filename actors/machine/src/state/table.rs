@@ -16,7 +16,7 @@ use skein_events::Event;
 use skein_model::MachineId;
 use skein_model::load::LoadClass;
 use skein_model::machine::MachineState;
-use skein_model::record::MachineRecord;
+use skein_model::record::{MachineRecord, Standing};
 use tokio::sync::watch;
 
 use super::message::Message;
@@ -164,6 +164,7 @@ impl MachineTable {
         let mut record = record(view, inner.loads.get(&id).copied().unwrap_or(LoadClass::BelowSoft));
         if inner.withdrawn.contains(&id) {
             record.state = MachineState::Stopping;
+            record.standing = Standing::Withdrawn;
         }
         self.records.send_if_modified(|records| {
             let changed = records.get(&id) != Some(&record);
@@ -235,6 +236,7 @@ fn record(view: &MachineStatus, load: LoadClass) -> MachineRecord {
         version: stored.version,
         number: stored.number,
         changed_ms: stored.changed_ms,
+        standing: Standing::Normal,
         start_ms: match (stored.state, stored.resume_ms) {
             (MachineState::Suspending | MachineState::Suspended, 1..) => stored.resume_ms,
             _ => stored.start_ms,

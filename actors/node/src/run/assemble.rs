@@ -97,7 +97,10 @@ pub(super) async fn assemble(
     };
     // The Machines are published before the node, so that the other nodes see a restarted node with all its Machines at
     // once.
-    gossip.set_machines(&machines.records().borrow().clone())?;
+    gossip.set_machines(&crate::propagate::readable_at(
+        cluster_store.state().level(),
+        &machines.records().borrow(),
+    ))?;
     gossip.set_node(&record)?;
     let (record, record_changes) = watch::channel(record);
     let publish_status = Arc::clone(&faults.publish_status);

@@ -100,9 +100,9 @@ pub(super) async fn start(
     supervised_task::add(root, "dead connections", sweep_connections).await?;
     let backups = node.backups.clone();
     supervised_task::add(root, "backups", move |cancel| backups.clone().run(cancel)).await?;
-    let NodeHandle { machines, gossip, .. } = node.clone();
+    let NodeHandle { machines, gossip, cluster_store, .. } = node.clone();
     supervised_task::add(root, "records of Machines", move |cancel| {
-        propagate::machines(machines.clone(), gossip.clone(), cancel)
+        propagate::machines(machines.clone(), gossip.clone(), cluster_store.clone(), cancel)
     })
     .await?;
     let NodeHandle { machines, images, .. } = node.clone();

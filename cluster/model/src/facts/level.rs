@@ -15,7 +15,10 @@ use super::command::{Command, Outcome, Refusal};
 use super::fact::FactKey;
 
 /// The newest level that this binary can read.
-pub const NEWEST_LEVEL: u32 = 5;
+pub const NEWEST_LEVEL: u32 = 6;
+/// The level from which gossip has the standing of Machines, a restart is announced before its drain, and Machines change
+/// their egress pair.
+pub const FAILOVER_LEVEL: u32 = 6;
 /// The level from which the cluster has a collector, and nodes ask each other what their Machines have called.
 pub const TELEMETRY_LEVEL: u32 = 5;
 /// The level from which nodes report their room, and the cluster remembers the Machines of removed nodes.

@@ -9,7 +9,8 @@ use crate::region::RegionCode;
 
 /// The ALPN protocols for joining the cluster, used by nodes without a certificate. Each number is the newest
 /// [format level](crate::facts::NEWEST_LEVEL) that the joining binary reads. The newest comes first.
-pub const JOIN_ALPNS: [(u32, &[u8]); 5] = [
+pub const JOIN_ALPNS: [(u32, &[u8]); 6] = [
+    (6, b"skein-join/6"),
     (5, b"skein-join/5"),
     (4, b"skein-join/4"),
     (3, b"skein-join/3"),
