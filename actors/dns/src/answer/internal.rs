@@ -9,6 +9,7 @@ use skein_model::cluster_view::{AppView, ClusterView, MachineView};
 use skein_model::facts::Peer;
 use skein_model::id::NetworkId;
 use skein_model::machine::MachineState;
+use skein_model::record::Standing;
 use skein_model::sixpn;
 use skein_model::suspicion::Proximity;
 
@@ -206,7 +207,9 @@ impl QueryContext<'_> {
 
     /// Whether the Machine's address appears in answers: the Machine is started, and its node is alive.
     fn is_resolvable(&self, machine: &MachineView) -> bool {
-        machine.record.state == MachineState::Started && self.is_node_alive(machine)
+        let record = &machine.record;
+        (record.state == MachineState::Started || record.standing == Standing::Withdrawn)
+            && self.is_node_alive(machine)
     }
 
     fn is_node_alive(&self, machine: &MachineView) -> bool {

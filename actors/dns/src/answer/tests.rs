@@ -9,7 +9,7 @@ use proptest::prelude::*;
 use skein_model::cluster_view::{Changes, ClusterView, fold};
 use skein_model::facts::{Address, AddressKind, Challenge, ChallengeKind, Command, Facts};
 use skein_model::machine::{MachineConfig, MachineState};
-use skein_model::record::MachineRecord;
+use skein_model::record::{MachineRecord, Standing};
 use skein_model::suspicion::Proximity;
 use skein_model::{AppId, ConfigHash, MachineId, NetworkId, NodeNumber, OrgId};
 use skein_testing as testing;
@@ -445,4 +445,16 @@ fn flycast_name_resolves_only_in_the_network_of_the_address() {
     assert_eq!(answer_text(ask(&cluster_view, tenants, "shop.flycast", Kind::A)), "NODATA");
     assert_eq!(answer_text(ask(&cluster_view, tenants, "iad.shop.flycast", Kind::Aaaa)), "NXDOMAIN");
     assert_eq!(answer_text(ask(&cluster_view, tenants, "flycast", Kind::Soa)), "SOA");
+}
+
+#[test]
+fn machine_that_autostop_drains_keeps_its_names_until_it_really_stops() {
+    for (standing, expected) in [(Standing::Withdrawn, THREE), (Standing::Normal, "NODATA")] {
+        let record = MachineRecord { state: MachineState::Stopping, standing, ..machine(3, 1, 7) };
+        let nodes = vec![facts(node(2, "lhr"), 2, [record])];
+        let cluster_view = fold(&cluster_view(), Changes { nodes, ..Changes::default() });
+        for name in ["lhr.shop.internal", "00000000000003.vm.shop.internal"] {
+            assert_eq!(answer_text(ask(&cluster_view, NetworkId(1), name, Kind::Aaaa)), expected);
+        }
+    }
 }

@@ -91,7 +91,7 @@ impl LocalAutostop {
     /// Starts a Machine because traffic needs it. A Machine that runs or already starts is not an error.
     pub async fn start(&self, id: MachineId) -> Result<(), AutostartError> {
         let local = self.machines.local(id).ok_or(AutostartError::Unknown(id))?;
-        if local.cordoned || !can_autostart(&local.config) {
+        if local.cordoned || !(can_autostart(&local.config) || self.machines.is_withdrawn(id)) {
             return Err(AutostartError::Off(id));
         }
         #[expect(clippy::wildcard_enum_match_arm, reason = "from no other state does traffic start it")]

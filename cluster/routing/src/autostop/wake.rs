@@ -10,6 +10,7 @@ use std::time::Duration;
 use skein_model::cluster_view::{ClusterView, MachineView};
 use skein_model::id::{MachineId, NodeNumber};
 use skein_model::machine::MachineState;
+use skein_model::record::Standing;
 use skein_model::region::{RegionCode, Regions};
 use skein_model::service::PublicPort;
 use skein_model::suspicion::Proximity;
@@ -285,17 +286,19 @@ pub fn decide_start(
 
 /// Returns what to start in a region. The node that decides for the region starts no Machine while a running one has
 /// room. If the request cannot use the running Machines, the target is therefore a certain Machine. So it is for
-/// datagrams, whose load that node does not know.
+/// datagrams, whose load that node does not know, and for a Machine that only has to return from its withdrawal.
 fn start_target(region: RegionCode, state: &RegionState<'_>, request: WakeRequest<'_>) -> StartTarget {
     let names_machine = request.constraint.machine.is_some()
         || matches!(request.port, PublicPort::Udp(_))
         || (state.tried && state.running.is_empty());
     let quickest = state.stopped.iter().chain(&state.starting_up).min_by_key(|machine| {
         let suspended = machine.record.state == MachineState::Suspended;
-        (!suspended, start_duration_ms(machine.record.start_ms), machine.record.id)
+        (!is_withdrawn(machine), !suspended, start_duration_ms(machine.record.start_ms), machine.record.id)
     });
     match quickest {
-        Some(machine) if names_machine => StartTarget::Machine(machine.record.id, machine.node),
+        Some(machine) if names_machine || is_withdrawn(machine) => {
+            StartTarget::Machine(machine.record.id, machine.node)
+        }
         Some(_) | None => StartTarget::Region(region),
     }
 }
@@ -385,8 +388,13 @@ fn may_start(machine: &MachineView, request: WakeRequest<'_>, context: WakeConte
     !machine.record.cordoned
         && node_can_act(machine, context.cluster_view)
         && match machine.last_config() {
+            Some(config) if is_withdrawn(machine) => config.service(request.port).is_some(),
             Some(config) => starts_on(config, request.port),
             // The configuration has not arrived yet. Assume that traffic may start the Machine.
             None => machine.record.state == MachineState::Started || machine.record.state.is_restarting(),
         }
+}
+
+fn is_withdrawn(machine: &MachineView) -> bool {
+    machine.record.standing == Standing::Withdrawn
 }
