@@ -299,8 +299,10 @@ pub fn decision_follows_rules(decision: &RoutingDecision, regions: &Regions) -> 
                 .copied()
                 .collect()
         };
-        candidates =
-            decision.regions.iter().map(within).find(|inside| !inside.is_empty()).unwrap_or_default();
+        let listed = decision.regions.iter().map(within).filter(|inside| !inside.is_empty());
+        candidates = listed
+            .min_by_key(|inside| inside.iter().map(|known| (known.tier(), !known.has_room())).min())
+            .unwrap_or_default();
     }
     let Some(machine) = decision.pick else {
         return ensure(candidates.is_empty(), NAME, || {

@@ -105,7 +105,8 @@ impl PassedOver {
 pub struct Constraint {
     /// Only this Machine.
     pub machine: Option<MachineId>,
-    /// Only the regions that these names (codes or aliases) cover, in order of preference. Empty: any region.
+    /// Only the regions that these names (codes or aliases) cover, in order of preference. A later one is used if its
+    /// Machines are more reliable, or if only they have room. Empty: any region.
     pub regions: Vec<String>,
     /// Preferred regions (codes or aliases), in this order. The request goes to the first one with a responsive Machine
     /// that has room. If there is none, the nearest region with room is used.
@@ -260,8 +261,10 @@ pub fn pick<'a>(
         return Some(Pick { candidate, reason: PickReason::Only });
     }
     if !constraint.regions.is_empty() {
-        let in_first_region = constraint.regions.iter().map(in_region).find(|found| !found.is_empty())?;
-        return pick_among(in_first_region, rng);
+        // Among equally good regions, `min_by_key` returns the first.
+        let listed = constraint.regions.iter().map(in_region).filter(|found| !found.is_empty());
+        let best = listed.min_by_key(|found| found.iter().map(|c| (tier(c), is_full(c))).min())?;
+        return pick_among(best, rng);
     }
     let has_room = |name: &&String| {
         let is_usable = |c: &Candidate<'_>| tier(c) == Tier::BEST && !is_full(c);

@@ -57,7 +57,7 @@ impl<S: EdgeResources> Routing<S> {
         }
         // The request has a Machine to try, so it no longer waits for a Machine to start.
         self.waiting.start = None;
-        let Candidate { machine, service, load, limits, suspect, .. } = pick.candidate;
+        let Candidate { machine, service, load, limits, suspect, alive, .. } = pick.candidate;
         let may_relay = self.tries.relay_state != RelayState::Disabled;
         // Skip a node that both this edge and an intermediate node recently failed to reach. Once relaying is disabled,
         // a direct attempt is the last resort, so the node is tried anyway (see `retry_without_relay`).
@@ -104,6 +104,7 @@ impl<S: EdgeResources> Routing<S> {
             via,
             may_switch_machine,
             may_relay,
+            is_hop_down: via.is_none() && (suspect || !alive),
         })
     }
 

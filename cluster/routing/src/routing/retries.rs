@@ -60,6 +60,9 @@ impl<S: EdgeResources> Routing<S> {
         request: Repeatable,
         inputs: &RoutingInputs<'_, S>,
     ) {
+        // Skipping a node that is known to be down has put no load on the app, and costs no retry.
+        let was_skipped = target.is_hop_down && failed.failure == Failure::Unreachable;
+        let failed = Failed { is_budget_charged: failed.is_budget_charged || was_skipped, ..failed };
         self.record_failure(&target.machine, failed, request, inputs);
     }
 

@@ -70,6 +70,8 @@ pub struct AttemptTarget {
     pub(super) may_switch_machine: bool,
     /// Whether an intermediate node may forward the attempt.
     pub(super) may_relay: bool,
+    /// Whether the next hop was dead or suspect when the Machine was picked.
+    pub(super) is_hop_down: bool,
 }
 
 /// What the request does next.
