@@ -24,6 +24,7 @@ pub mod packet_batch;
 pub mod publish;
 pub mod published_view;
 pub mod sealed;
+pub mod server_errors;
 pub mod sockets;
 pub mod startup;
 pub mod statics;

@@ -3,6 +3,7 @@
 //! Counting uses only atomic additions and no lock: a [`Table`] replaces its map only when a key is
 //! new. [`Families`] are built from the counters for each read of `/metrics`.
 
+use crate::server_errors::ServerErrors;
 use std::borrow::Borrow;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -118,6 +119,7 @@ pub struct MachineCounters {
     pub connects: Durations,
     /// The number of closed connections.
     pub disconnects: AtomicU64,
+    pub server_errors: Arc<ServerErrors>,
 }
 
 /// Counts one connection to a Machine: its start when the value is created, and its end when it is

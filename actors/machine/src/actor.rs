@@ -136,8 +136,8 @@ impl Actor for MachineActor {
             Message::Process(run, event) => state.on_process_event(&myself, run, event),
             Message::Idle(run) => state.feed_event(&myself, Input::Idle(run)),
             Message::Listening(run, outcome) => state.on_listening(&myself, run, outcome),
-            Message::Check { run, index, status, output } => {
-                state.on_check_changed(&myself, run, index, status, output);
+            Message::Check { run, index, report } => {
+                state.on_check_changed(&myself, run, index, report);
             }
             Message::Event(kind, details) => {
                 state.add_event(kind, Source::Node, Some(details));

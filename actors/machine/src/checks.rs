@@ -7,4 +7,4 @@ pub(crate) mod health_mark;
 mod probe;
 mod tasks;
 
-pub(crate) use self::tasks::{Addresses, run_check, wait_until_listening};
+pub(crate) use self::tasks::{Addresses, Triggers, run_check, wait_until_listening};

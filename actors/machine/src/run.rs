@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use skein_clock as clock;
+use skein_cluster::server_errors::ServerErrors;
 use skein_cluster::statics::StaticFiles;
 use skein_cluster::{BoxFuture, Upstream};
 use skein_model::machine::CheckStatus;
@@ -16,9 +17,9 @@ use self::driver::{Driver, Prepared};
 pub use self::image::APP_DIRECTORY;
 pub(crate) use self::image::ImageSource;
 pub(crate) use self::process::Origin;
-use crate::checks::check::{self, Spec, Status};
+use crate::checks::check::{self, CheckReport, Spec, Status};
 use crate::checks::health_mark::HealthMark;
-use crate::checks::{run_check, wait_until_listening};
+use crate::checks::{Triggers, run_check, wait_until_listening};
 use crate::config::influence::{Secrets, has_more_rights};
 use crate::config::plan::{self, Plan};
 use crate::log::MachineLog;
@@ -61,6 +62,7 @@ pub(crate) struct RunStart {
     pub(crate) number: u64,
     pub(crate) origin: Origin,
     pub(crate) secrets: Secrets,
+    pub(crate) server_errors: Arc<ServerErrors>,
 }
 
 /// The last result of a check.
@@ -68,6 +70,7 @@ struct CheckResult {
     spec: Spec,
     status: Status,
     output: String,
+    is_on_probation: bool,
     /// When the status or the output last changed, in milliseconds since 1970.
     updated_ms: u64,
 }
@@ -82,7 +85,7 @@ impl Run {
         stored: &StoredMachine,
         plan: &Plan,
         log: &Arc<MachineLog>,
-        RunStart { number, origin, secrets }: RunStart,
+        RunStart { number, origin, secrets, server_errors }: RunStart,
         send: impl Fn(Message) + Clone + Send + Sync + 'static,
     ) -> Result<(Self, Vec<BoxFuture<'static, ()>>), String> {
         let specs = check::specs(&stored.config).map_err(|error| error.to_string())?;
@@ -159,25 +162,22 @@ impl Run {
         }
         for (index, spec) in specs.iter().enumerate() {
             let send = send.clone();
-            let report = move |status, output| send(Message::Check { run: number, index, status, output });
+            let report = move |report| send(Message::Check { run: number, index, report });
             let suspended = suspended.subscribe();
-            let open = open.subscribe();
-            let faults = shared.faults.watch(stored.id);
-            let check = run_check(
-                spec.clone(),
-                first_status(spec),
-                addresses.clone(),
-                suspended,
-                open,
-                faults,
-                report,
-            );
+            let triggers = Triggers {
+                listening: open.subscribe(),
+                faults: shared.faults.watch(stored.id),
+                server_errors: Arc::clone(&server_errors),
+            };
+            let check =
+                run_check(spec.clone(), first_status(spec), addresses.clone(), suspended, triggers, report);
             add_check(Box::pin(check));
         }
         let unprobed = |spec| CheckResult {
             status: first_status(&spec),
             spec,
             output: "waiting for the first probe".to_owned(),
+            is_on_probation: false,
             updated_ms: clock::unix_ms(),
         };
         let context = match &driver {
@@ -224,6 +224,10 @@ impl Run {
         *self.open.borrow() && !self.checks.iter().any(fails)
     }
 
+    pub(crate) fn is_on_probation(&self) -> bool {
+        self.checks.iter().any(|check| check.is_on_probation)
+    }
+
     /// The health that is published to other nodes.
     pub(crate) fn published_health(&self) -> bool {
         self.health.is_healthy()
@@ -258,10 +262,11 @@ impl Run {
         self.checks.get(index).map(|check| (check.spec.name.as_str(), check.status))
     }
 
-    pub(crate) fn set_check(&mut self, index: usize, status: Status, output: String) {
+    pub(crate) fn set_check(&mut self, index: usize, report: CheckReport) {
         if let Some(check) = self.checks.get_mut(index) {
-            check.status = status;
-            check.output = output;
+            check.status = report.status;
+            check.output = report.output;
+            check.is_on_probation = report.is_on_probation;
             check.updated_ms = clock::unix_ms();
         }
     }

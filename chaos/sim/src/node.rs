@@ -24,7 +24,7 @@ use skein_routing::autostop::IdleAction;
 use skein_routing::autostop::start::Starter;
 use skein_routing::budget::RetryBudget;
 use skein_routing::estimate::Estimates;
-use skein_routing::health::PublishedHealth;
+use skein_routing::health::{ProbeHistory, PublishedHealth};
 use skein_routing::queue::Bounds;
 use skein_testing as testing;
 use tokio::sync::watch;
@@ -80,8 +80,7 @@ pub(crate) struct Machine {
 pub(crate) struct Check {
     /// Whether a probe would pass now.
     pub(crate) is_well: bool,
-    /// The number of probes that have failed in a row.
-    pub(crate) failures: u32,
+    pub(crate) history: ProbeHistory,
     pub(crate) published: PublishedHealth,
 }
 

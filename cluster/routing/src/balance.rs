@@ -28,6 +28,7 @@ use skein_model::id::{MachineId, NodeNumber};
 use skein_model::load::{Limits, LoadClass};
 use skein_model::machine::MachineState;
 use skein_model::random::Random;
+use skein_model::record::Standing;
 use skein_model::region::{RegionCode, Regions};
 use skein_model::service::PublicPort;
 use skein_model::suspicion::Proximity;
@@ -285,11 +286,13 @@ pub(crate) struct Tier {
     pub(crate) is_dead: bool,
     pub(crate) is_suspect: bool,
     pub(crate) is_ejected: bool,
+    pub(crate) is_on_probation: bool,
     pub(crate) is_old: bool,
 }
 
 impl Tier {
-    const BEST: Self = Self { is_dead: false, is_suspect: false, is_ejected: false, is_old: false };
+    const BEST: Self =
+        Self { is_dead: false, is_suspect: false, is_ejected: false, is_on_probation: false, is_old: false };
 }
 
 pub(crate) fn tier(candidate: &Candidate<'_>) -> Tier {
@@ -297,6 +300,7 @@ pub(crate) fn tier(candidate: &Candidate<'_>) -> Tier {
         is_dead: !candidate.alive,
         is_suspect: candidate.suspect,
         is_ejected: candidate.is_ejected,
+        is_on_probation: candidate.machine.record.standing == Standing::OnProbation,
         is_old: candidate.age > MAX_FRESH_AGE,
     }
 }

@@ -1,6 +1,9 @@
 //! Decides when a Machine's check is probed, and when edges learn of its result, so that the Machine is refused for no
 //! longer than it is unwell.
 //!
+//! A Machine whose check passes again is on *probation*: it takes requests, but edges prefer all others. So an app's only
+//! Machine returns with its first pass, and one that fails most of its probes stays out beside a healthy one.
+//!
 //! A recovery is published at once. To limit gossip, a failure is published no sooner than [`FAILURE_DELAY`] after the
 //! last recovery. Meanwhile the Machine's node refuses its requests, and their edges try other Machines.
 
@@ -12,13 +15,57 @@ pub const FIRST_PAUSE: Duration = Duration::from_millis(50);
 pub const FAILING_INTERVAL: Duration = Duration::from_secs(1);
 /// The least time from a published recovery to the next published failure.
 pub const FAILURE_DELAY: Duration = Duration::from_secs(2);
+/// The least time between two probes that responses with a status of 5xx cause.
+pub const TRIGGER_INTERVAL: Duration = Duration::from_secs(1);
+/// The number of passes in a row that end a probation. Each relapse doubles it, up to [`LONGEST_PROBATION`].
+const FIRST_PROBATION: u32 = 5;
+const LONGEST_PROBATION: u32 = 20;
+/// The pause between the first passes of a probation. Later ones are [`FAILING_INTERVAL`] apart.
+const PROBATION_PAUSE: Duration = Duration::from_millis(100);
+/// A failure is a relapse until this many probes have passed after the probation.
+const RELAPSE_PROBES: u32 = 2;
 
-/// The time until the next probe of a check that decides routing, whose last `failures` probes have failed.
-pub fn probe_pause(interval: Duration, failures: u32) -> Duration {
-    match failures {
-        0 => interval,
-        1 => FIRST_PAUSE,
-        _ => FAILING_INTERVAL,
+/// The latest probes of a check that decides routing.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ProbeHistory {
+    /// The number of probes that have failed in a row.
+    failures: u32,
+    /// The number of probes that have passed in a row.
+    passes: u32,
+    /// The number of passes that end the probation; 0 until a probe fails after another has passed.
+    probation: u32,
+}
+
+impl ProbeHistory {
+    pub fn record_pass(&mut self) {
+        self.failures = 0;
+        self.passes = self.passes.saturating_add(1);
+    }
+
+    pub fn record_failure(&mut self) {
+        self.failures = self.failures.saturating_add(1);
+        match std::mem::take(&mut self.passes) {
+            // The app is still starting, or its outage goes on.
+            0 => {}
+            passes if passes < self.probation + RELAPSE_PROBES => {
+                self.probation = (self.probation * 2).clamp(FIRST_PROBATION, LONGEST_PROBATION);
+            }
+            _ => self.probation = FIRST_PROBATION,
+        }
+    }
+
+    pub fn is_on_probation(&self) -> bool {
+        self.passes < self.probation
+    }
+
+    /// The time until the next probe of a check with this interval.
+    pub fn pause(&self, interval: Duration) -> Duration {
+        match self.failures {
+            0 if !self.is_on_probation() => interval,
+            0 if self.passes < FIRST_PROBATION => PROBATION_PAUSE,
+            1 => FIRST_PAUSE,
+            _ => FAILING_INTERVAL,
+        }
     }
 }
 
@@ -58,6 +105,30 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+
+    /// The history after these probes: `+` passes, and `-` fails.
+    fn after(probes: &str) -> ProbeHistory {
+        let mut history = ProbeHistory::default();
+        for probe in probes.chars() {
+            if probe == '+' { history.record_pass() } else { history.record_failure() }
+        }
+        history
+    }
+
+    #[test]
+    fn five_passes_end_the_probation_after_an_outage() {
+        assert!(after("+-------++++").is_on_probation());
+        assert!(!after("+-------+++++").is_on_probation());
+        assert!(!after("----+").is_on_probation(), "failures during the start do not count");
+    }
+
+    #[test]
+    fn relapses_lengthen_the_probation_until_the_check_is_steady() {
+        let flapping = "+---".repeat(100);
+        assert!(after(&(flapping.clone() + &"+".repeat(19))).is_on_probation());
+        assert!(!after(&(flapping.clone() + &"+".repeat(20))).is_on_probation());
+        assert!(!after(&(flapping + &"+".repeat(22) + "-+++++")).is_on_probation());
+    }
 
     proptest! {
         #[test]

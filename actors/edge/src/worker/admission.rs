@@ -330,6 +330,9 @@ impl AdmittedRequest {
             tracing::debug!(machine = %self.machine.id, %error, "a Machine's response is refused");
             return Err(SendFailure { code: ErrorCode::PU02, reached_app: true, stale: false });
         }
+        if head.status.is_server_error() {
+            self.machine.counters.server_errors.record();
+        }
         // A connection with an HTTP/1.0 response is not reused.
         let reusable = head.version == Version::HTTP_11;
         let mut stream = self.stream;

@@ -116,7 +116,12 @@ impl LiveMachine {
         let AppSecrets(secrets_of) = &self.shared.config.secrets;
         let secrets = secrets_of(self.stored.app);
         let run = self.limit_rights(origin, &secrets).and_then(|origin| {
-            let start = RunStart { number, origin, secrets };
+            let start = RunStart {
+                number,
+                origin,
+                secrets,
+                server_errors: Arc::clone(&self.entry.counters.server_errors),
+            };
             Run::start(&self.shared, &self.stored, &self.plan, &self.entry.log, start, send)
         });
         match run {

@@ -3,7 +3,7 @@
 use ractor::ActorRef;
 
 use crate::actor::live_machine::LiveMachine;
-use crate::checks::check::Status;
+use crate::checks::check::{CheckReport, Status};
 use crate::life::Input;
 use crate::processes::out_of_memory;
 use crate::processes::supervise::ProcessEvent;
@@ -82,18 +82,17 @@ impl LiveMachine {
         myself: &ActorRef<Message>,
         number: u64,
         index: usize,
-        status: Status,
-        output: String,
+        report: CheckReport,
     ) {
         let Some(run) = self.run.as_mut().filter(|run| run.number == number) else { return };
         let was_healthy = run.is_healthy();
-        let failure = (status == Status::Critical).then_some(output.as_str());
+        let failure = (report.status == Status::Critical).then_some(report.output.as_str());
         if let Some((name, before)) = run.check(index)
             && (before == Status::Critical) != failure.is_some()
         {
             skein_events::emit(self.pending_events.on_check(name, failure, skein_events::now_us()));
         }
-        run.set_check(index, status, output);
+        run.set_check(index, report);
         if run.is_healthy() != was_healthy {
             tracing::info!(machine = %self.stored.id, healthy = !was_healthy, "a Machine's health changed");
         }

@@ -80,6 +80,7 @@ impl LiveMachine {
         let view = MachineStatus {
             stored: self.stored.clone(),
             healthy: self.run.as_ref().is_none_or(Run::published_health),
+            is_on_probation: self.run.as_ref().is_some_and(Run::is_on_probation),
             checks: self.run.as_ref().map(Run::check_statuses).unwrap_or_default(),
             error: self.lifecycle.error().map(str::to_owned),
             has_more_rights: self.run.as_ref().is_some_and(Run::has_more_rights),
@@ -141,7 +142,7 @@ impl LiveMachine {
                 .and_then(Run::upstream)
                 .unwrap_or_else(|| Upstream::Loopback(BTreeMap::new())),
             slots: self.slots(),
-            counters: before.map(|before| Arc::clone(&before.counters)).unwrap_or_default(),
+            counters: Arc::clone(&self.entry.counters),
             last_exit: self.last_exit(),
             statics: self.run.as_ref().and_then(Run::statics),
         }

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use rustls::pki_types::ServerName;
 use skein_model::machine::{Check, CheckHeader, GoDuration, MachineConfig, READINESS};
-use skein_routing::health::{FAILING_INTERVAL, FIRST_PAUSE, probe_pause};
+use skein_routing::health::{FAILING_INTERVAL, FIRST_PAUSE, ProbeHistory};
 
 use crate::error::MachineError;
 
@@ -202,13 +202,20 @@ const RECONNECT_TIME: Duration = Duration::from_secs(5);
 pub struct CheckState {
     interval: Duration,
     decides_routing: bool,
-    /// The number of probes that have failed in a row.
-    failures: u32,
+    history: ProbeHistory,
     grace_until: Instant,
     status: Status,
     output: String,
     /// The pause before a process that does not listen yet is probed again. It doubles each time.
     pause: Duration,
+}
+
+/// What a check tells its Machine's actor.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct CheckReport {
+    pub(crate) status: Status,
+    pub(crate) output: String,
+    pub(crate) is_on_probation: bool,
 }
 
 impl CheckState {
@@ -217,7 +224,7 @@ impl CheckState {
         Self {
             interval: spec.interval,
             decides_routing: spec.routing,
-            failures: 0,
+            history: ProbeHistory::default(),
             grace_until: now + spec.grace,
             status: Status::Unknown,
             output: "waiting for the first probe".into(),
@@ -239,18 +246,23 @@ impl CheckState {
         (self.status, &self.output)
     }
 
+    pub(crate) fn report(&self) -> CheckReport {
+        let is_on_probation = self.decides_routing && self.history.is_on_probation();
+        CheckReport { status: self.status, output: self.output.clone(), is_on_probation }
+    }
+
     /// Applies the outcome of a probe, and returns the time until the next one.
     pub fn record_probe(&mut self, now: Instant, outcome: Result<String, Failure>) -> Duration {
         let starting_up = self.status != Status::Passing && matches!(outcome, Err(Failure::NotListening(_)));
         match outcome {
             Ok(output) => {
                 self.status = Status::Passing;
-                self.failures = 0;
+                self.history.record_pass();
                 self.output = output;
             }
             Err(Failure::NotListening(output) | Failure::Unhealthy(output)) => {
                 self.output = output;
-                self.failures = self.failures.saturating_add(1);
+                self.history.record_failure();
                 if now >= self.grace_until {
                     self.status = Status::Critical;
                 }
@@ -258,11 +270,7 @@ impl CheckState {
             Err(Failure::NotTried) => return FAILING_INTERVAL,
         }
         if !starting_up {
-            return if self.decides_routing {
-                probe_pause(self.interval, self.failures)
-            } else {
-                self.interval
-            };
+            return if self.decides_routing { self.history.pause(self.interval) } else { self.interval };
         }
         // A process that starts gets its traffic as soon as it listens, not an interval later.
         let pause = self.pause;

@@ -2,14 +2,17 @@
 
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::Arc;
 use std::time::Duration;
 
 use skein_clock as clock;
+use skein_cluster::server_errors::ServerErrors;
 use skein_cluster::{Destination, Upstream};
+use skein_routing::health::TRIGGER_INTERVAL;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::check::{CheckState, Failure, Kind, Spec, Status};
+use super::check::{CheckReport, CheckState, Failure, Kind, Spec, Status};
 use super::probe::Prober;
 use crate::faults::FaultWatch;
 
@@ -123,16 +126,23 @@ async fn while_running<T>(suspended: &mut watch::Receiver<bool>, work: impl Futu
     }
 }
 
+/// What makes the next probe follow at once.
+pub(crate) struct Triggers {
+    /// Turns true when the process accepts connections.
+    pub(crate) listening: watch::Receiver<bool>,
+    pub(crate) faults: FaultWatch,
+    /// These concern only HTTP checks that decide routing, once in [`TRIGGER_INTERVAL`].
+    pub(crate) server_errors: Arc<ServerErrors>,
+}
+
 /// Carries out a check until it is dropped, except while the process is suspended, and reports each change.
-/// When `listening` turns true or the injected faults change, the next probe follows at once.
 pub(crate) async fn run_check(
     spec: Spec,
     first_status: Status,
     mut addresses: Addresses,
     mut suspended: watch::Receiver<bool>,
-    mut listening: watch::Receiver<bool>,
-    mut faults: FaultWatch,
-    report: impl Fn(Status, String),
+    Triggers { mut listening, mut faults, server_errors }: Triggers,
+    report: impl Fn(CheckReport),
 ) {
     let Ok(Some(upstream)) = addresses.wait_for(Option::is_some).await.map(|upstream| upstream.clone())
     else {
@@ -142,10 +152,13 @@ pub(crate) async fn run_check(
     let Some(address) = upstream.destination(spec.port) else { return };
     let begin = if first_status == Status::Passing { CheckState::adopted } else { CheckState::new };
     let mut state = begin(&spec, clock::now());
+    let follows_errors = spec.routing && matches!(spec.kind, Kind::Http(_));
+    let mut next_trigger = Instant::now();
     // A check that decides routing has to fail where the proxy would.
     let prober =
         Prober::new(spec.kind, spec.timeout).accepting_private(!spec.routing).over_http2(spec.is_http2);
     loop {
+        let seen_errors = server_errors.count();
         let Some(outcome) = while_running(&mut suspended, prober.probe(&upstream, address)).await else {
             continue;
         };
@@ -154,17 +167,25 @@ pub(crate) async fn run_check(
         } else {
             outcome
         };
-        let before = (state.status().0, state.status().1.to_owned());
+
+        let before = state.report();
         let pause = state.record_probe(clock::now(), outcome);
-        let (status, output) = state.status();
-        if (status, output) != (before.0, before.1.as_str()) {
-            report(status, output.to_owned());
+        let after = state.report();
+        if after != before {
+            report(after);
         }
+
+        let triggered = async {
+            server_errors.until_more_than(seen_errors).await;
+            tokio::time::sleep_until(next_trigger).await;
+            next_trigger = Instant::now() + TRIGGER_INTERVAL;
+        };
         let pausing = async {
             tokio::select! {
                 () = tokio::time::sleep(pause) => {}
                 Ok(()) = listening.changed() => {}
                 () = faults.changed() => {}
+                () = triggered, if follows_errors => {}
             }
         };
         // Ends early when the process is suspended, so that the next probe follows the resumption at once.
@@ -229,9 +250,12 @@ mod tests {
             Status::Unknown,
             addresses,
             suspended,
-            watch::channel(false).1,
-            FaultWatch::none(),
-            move |status, _| {
+            Triggers {
+                listening: watch::channel(false).1,
+                faults: FaultWatch::none(),
+                server_errors: Arc::default(),
+            },
+            move |CheckReport { status, .. }| {
                 sender.send(status).unwrap();
             },
         ));
@@ -244,6 +268,44 @@ mod tests {
         drop(listener);
         let report = tokio::time::timeout(Duration::from_secs(3600), reports.recv()).await;
         assert!(report.is_err(), "{report:?}");
+    }
+
+    #[tokio::test]
+    async fn server_errors_cause_probes_at_a_bounded_rate() {
+        use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let errors = Arc::<ServerErrors>::default();
+        let (_sender, suspended) = watch::channel(false);
+        let (sender, mut reports) = mpsc::unbounded_channel();
+        let began = Instant::now();
+        let mut tasks = JoinSet::new();
+        tasks.spawn(run_check(
+            spec(r#"{"type":"http","path":"/","interval":"60s","timeout":"30s","grace_period":"0s"}"#),
+            Status::Unknown,
+            loopback_addresses(listener.local_addr().unwrap()),
+            suspended,
+            Triggers {
+                listening: watch::channel(false).1,
+                faults: FaultWatch::none(),
+                server_errors: Arc::clone(&errors),
+            },
+            move |report| sender.send(report.status).unwrap(),
+        ));
+
+        for status in [200, 200, 200, 500] {
+            let accepted = tokio::time::timeout(Duration::from_secs(30), listener.accept()).await;
+            let (mut probe, _) = accepted.expect("the probe waits for its interval").unwrap();
+            assert!(probe.read(&mut [0; 1024]).await.unwrap() > 0);
+            let response = format!("HTTP/1.1 {status} \r\ncontent-length: 0\r\n\r\n");
+            probe.write_all(response.as_bytes()).await.unwrap();
+            errors.record();
+        }
+
+        assert!(began.elapsed() >= TRIGGER_INTERVAL * 2);
+        assert_eq!(reports.recv().await, Some(Status::Passing), "only the probe decides");
+        assert_eq!(reports.recv().await, Some(Status::Critical));
+        assert!(reports.is_empty());
     }
 
     #[tokio::test(start_paused = true)]
@@ -260,9 +322,12 @@ mod tests {
             Status::Unknown,
             addresses,
             suspended,
-            watch::channel(false).1,
-            table.watch(machine),
-            move |status, output| sender.send((status, output)).unwrap(),
+            Triggers {
+                listening: watch::channel(false).1,
+                faults: table.watch(machine),
+                server_errors: Arc::default(),
+            },
+            move |CheckReport { status, output, .. }| sender.send((status, output)).unwrap(),
         ));
         assert_eq!(reports.recv().await.unwrap().0, Status::Passing);
         let began = Instant::now();

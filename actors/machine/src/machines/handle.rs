@@ -48,12 +48,19 @@ impl Machines {
         if let Err(error) = self.shared.log_files.restore(&log).await {
             tracing::warn!(machine = %id, %error, "the earlier output of a Machine can't be read");
         }
-        let view =
-            MachineStatus { stored, healthy: true, checks: Vec::new(), error: None, has_more_rights: false };
+        let view = MachineStatus {
+            stored,
+            healthy: true,
+            checks: Vec::new(),
+            error: None,
+            has_more_rights: false,
+            is_on_probation: false,
+        };
         let entry = Arc::new(Entry {
             view: watch::Sender::new(Arc::new(view)),
             actor: ArcSwapOption::empty(),
             log: Arc::new(log),
+            counters: Arc::default(),
             preparation: ArcSwapOption::empty(),
             init_pid: Arc::default(),
             is_held: is_held.into(),

@@ -116,7 +116,14 @@ mod tests {
                 request: None,
             });
         }
-        MachineStatus { stored, healthy: true, checks: vec![], error: None, has_more_rights: false }
+        MachineStatus {
+            stored,
+            healthy: true,
+            checks: vec![],
+            error: None,
+            has_more_rights: false,
+            is_on_probation: false,
+        }
     }
 
     #[test]

@@ -7,7 +7,7 @@ use serde_json::Value;
 use skein_model::machine::MachineState;
 use tokio_util::sync::CancellationToken;
 
-use crate::checks::check::Status;
+use crate::checks::check::CheckReport;
 use crate::config::Update;
 use crate::error::MachineError;
 use crate::life::{Source, StopOptions};
@@ -43,8 +43,7 @@ pub(crate) enum Message {
         run: u64,
         /// The position of the check in the configuration.
         index: usize,
-        status: Status,
-        output: String,
+        report: CheckReport,
     },
     /// Adds an event that does not change the state, with the field `request` of the event.
     Event(&'static str, Value),

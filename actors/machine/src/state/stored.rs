@@ -126,6 +126,8 @@ pub(crate) struct MachineStatus {
     pub(crate) stored: StoredMachine,
     /// The health that is published to other nodes.
     pub(crate) healthy: bool,
+    /// Whether a check that decides routing has not passed often enough since its last failure.
+    pub(crate) is_on_probation: bool,
     pub(crate) checks: Vec<CheckStatus>,
     /// The last error of a Machine that does not run as it should.
     pub(crate) error: Option<String>,
@@ -275,6 +277,7 @@ mod tests {
             checks: vec![],
             error: None,
             has_more_rights: false,
+            is_on_probation: false,
         };
         let json = view.json(NodeNumber(9), &"iad-1".parse().unwrap(), "iad".parse().unwrap());
         assert_eq!(json.private_ip, "fdaa:0:3:0:9:0:4:2");

@@ -11,6 +11,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use arc_swap::{ArcSwap, ArcSwapOption};
 use imbl::OrdMap;
 use ractor::ActorRef;
+use skein_cluster::metrics::MachineCounters;
 use skein_cluster::{LocalMachine, LocalPublisher};
 use skein_events::Event;
 use skein_model::MachineId;
@@ -36,6 +37,7 @@ pub(crate) struct Entry {
     /// `None` until the actor has started.
     pub(crate) actor: ArcSwapOption<ActorRef<Message>>,
     pub(crate) log: Arc<MachineLog>,
+    pub(crate) counters: Arc<MachineCounters>,
     /// The event of the next start, if an update has begun that start by fetching the image.
     pub(crate) preparation: ArcSwapOption<Event>,
     /// The process id of the machine-init of the present run; 0 without one.
@@ -236,7 +238,7 @@ fn record(view: &MachineStatus, load: LoadClass) -> MachineRecord {
         version: stored.version,
         number: stored.number,
         changed_ms: stored.changed_ms,
-        standing: Standing::Normal,
+        standing: if view.is_on_probation { Standing::OnProbation } else { Standing::Normal },
         start_ms: match (stored.state, stored.resume_ms) {
             (MachineState::Suspending | MachineState::Suspended, 1..) => stored.resume_ms,
             _ => stored.start_ms,

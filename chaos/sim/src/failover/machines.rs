@@ -4,12 +4,13 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
 
+use skein_cluster::server_errors::ServerErrors;
 use skein_model::code::ErrorCode;
 use skein_model::load::LoadClass;
 use skein_model::machine::MachineState;
-use skein_model::record::MachineRecord;
+use skein_model::record::{MachineRecord, Standing};
 use skein_model::wire::RefuseReason;
-use skein_routing::health::{PublishedHealth, probe_pause};
+use skein_routing::health::{ProbeHistory, PublishedHealth, TRIGGER_INTERVAL};
 use tokio::task::spawn_local;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
@@ -39,6 +40,8 @@ pub(super) struct Machine {
     state: Cell<MachineState>,
     is_healthy: Cell<bool>,
     published: RefCell<PublishedHealth>,
+    history: RefCell<ProbeHistory>,
+    pub(super) server_errors: ServerErrors,
     /// The number of requests during [`Fault::FailsMostChecks`].
     requests: Cell<u32>,
 }
@@ -53,6 +56,8 @@ impl Machine {
             is_healthy: Cell::new(true),
             published: RefCell::new(PublishedHealth::new(true)),
             requests: Cell::new(0),
+            history: RefCell::default(),
+            server_errors: ServerErrors::default(),
         });
         if site == Site::Near {
             spawn_local(Rc::clone(&machine).follow_fault());
@@ -76,14 +81,27 @@ impl Machine {
 
     async fn check(self: Rc<Self>) {
         let probes = Cell::new(0);
-        let mut failures = 0;
+        let mut next_trigger = Instant::now();
         loop {
+            let seen_errors = self.server_errors.count();
             let is_refused = matches!(self.fault(), Some(Fault::Refuses | Fault::FailsAllChecks));
             let response = timeout(CHECK_TIMEOUT, self.respond(PROBE_TIME, &probes)).await;
             let has_passed = !is_refused && response == Ok(Response::Success);
             self.is_healthy.set(has_passed);
-            failures = if has_passed { 0 } else { failures + 1 };
-            sleep(probe_pause(CHECK_INTERVAL, failures)).await;
+            if has_passed {
+                self.history.borrow_mut().record_pass();
+            } else {
+                self.history.borrow_mut().record_failure();
+            }
+
+            let pause = self.history.borrow().pause(CHECK_INTERVAL);
+            let triggered = async {
+                self.server_errors.until_more_than(seen_errors).await;
+                sleep_until(next_trigger).await;
+            };
+            if timeout(pause, triggered).await.is_ok() {
+                next_trigger = Instant::now() + TRIGGER_INTERVAL;
+            }
         }
     }
 
@@ -109,6 +127,11 @@ impl Machine {
         MachineRecord {
             state: self.state.get(),
             healthy: published.is_healthy(),
+            standing: if self.history.borrow().is_on_probation() {
+                Standing::OnProbation
+            } else {
+                Standing::Normal
+            },
             load: if self.fault() == Some(Fault::Full) { LoadClass::AtHard } else { LoadClass::BelowSoft },
             start_ms: START_TIME.as_millis() as u32,
             ..skein_testing::record(self.site.machine().bits())

@@ -261,7 +261,10 @@ impl<'a> Request<'a> {
         self.deliveries.borrow_mut().push(Instant::now());
         match machine.serve(self.takes).await {
             Response::Success => Ok(Answer::Final(Outcome::Served(site))),
-            Response::ServerError => Ok(Answer::Final(Outcome::AppError)),
+            Response::ServerError => {
+                machine.server_errors.record();
+                Ok(Answer::Final(Outcome::AppError))
+            }
             Response::Cut => Err(Failed::new(Failure::Broken { code: ErrorCode::PU02, reached_app: true })),
         }
     }

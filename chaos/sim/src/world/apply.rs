@@ -9,7 +9,7 @@ use skein_model::fault::LinkRule;
 use skein_model::load::LoadClass;
 use skein_model::machine::MachineState;
 use skein_model::{ConfigHash, MachineId, NodeNumber};
-use skein_routing::health::PublishedHealth;
+use skein_routing::health::{ProbeHistory, PublishedHealth};
 use ulid::Ulid;
 
 use super::{ADMISSION_TIMEOUT, Event, Packet, World};
@@ -152,7 +152,11 @@ impl World {
             hash: ConfigHash(hash),
             state: MachineState::Created,
             healthy: true,
-            check: Check { is_well: true, failures: 0, published: PublishedHealth::new(true) },
+            check: Check {
+                is_well: true,
+                history: ProbeHistory::default(),
+                published: PublishedHealth::new(true),
+            },
             withdrawn_since: None,
             cordoned: false,
             slots: Arc::default(),

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use skein_model::{MachineId, NodeNumber};
-use skein_routing::health::probe_pause;
 
 use super::{Event, World};
 use crate::invariants;
@@ -22,7 +21,7 @@ impl World {
         };
         machine.check.is_well = is_well;
         self.reference.set_well(now, id, is_well);
-        if machine.check.failures == 0 {
+        if machine.healthy {
             self.probe_check(number, id);
         }
     }
@@ -33,9 +32,11 @@ impl World {
         };
         let check = &mut machine.check;
         machine.healthy = check.is_well;
-        check.failures = if check.is_well { 0 } else { check.failures + 1 };
-        if !check.is_well {
-            self.schedule.after(micros(probe_pause(INTERVAL, check.failures)), Event::ProbeCheck(number, id));
+        if check.is_well {
+            check.history.record_pass();
+        } else {
+            check.history.record_failure();
+            self.schedule.after(micros(check.history.pause(INTERVAL)), Event::ProbeCheck(number, id));
         }
         self.publish_health(number, id);
     }

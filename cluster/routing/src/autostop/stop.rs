@@ -4,7 +4,8 @@
 //! `node.toml`).
 //!
 //! Each process group is judged separately, because Machines of another group serve other services. Machines that take
-//! no requests now (cordoned, unhealthy, or on a node that is draining or dead) are neither counted nor stopped.
+//! no requests now (cordoned, unhealthy, on probation, or on a node that is draining or dead) are neither counted nor
+//! stopped.
 //!
 //! Under steady traffic no Machine is ever idle, because the balancer spreads the requests. So an excess Machine is
 //! first *withdrawn*: gossip reports it as `stopping`, and it stops when its requests have ended ([`withdrawal_step`]).
@@ -15,7 +16,7 @@ use std::time::Duration;
 use skein_model::cluster_view::{AppView, ClusterView, MachineView};
 use skein_model::id::{MachineId, NodeNumber, ProcessGroup};
 use skein_model::load::LoadClass;
-use skein_model::machine::MachineState;
+use skein_model::record::Standing;
 use skein_model::region::RegionCode;
 
 use crate::autostop::{IdleAction, idle_action, min_running, node_can_act};
@@ -195,7 +196,7 @@ fn running_machine(
     load: impl Fn(MachineId) -> u32,
 ) -> Option<Running> {
     let record = &machine.record;
-    let accepts_requests = record.state == MachineState::Started && record.healthy && !record.cordoned;
+    let accepts_requests = record.routable() && record.standing == Standing::Normal;
     let config =
         machine.config.as_ref().filter(|_| accepts_requests && node_can_act(machine, cluster_view))?;
     let at_soft = record.load > LoadClass::BelowSoft;

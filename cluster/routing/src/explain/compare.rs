@@ -64,6 +64,9 @@ impl<'a> Comparison<'a> {
         if other_tier.is_ejected != chosen_tier.is_ejected {
             return Some(NotChosenReason::Unresponsive);
         }
+        if other_tier.is_on_probation != chosen_tier.is_on_probation {
+            return Some(NotChosenReason::OnProbation);
+        }
         if other_tier.is_old != chosen_tier.is_old {
             return Some(NotChosenReason::Old);
         }

@@ -90,6 +90,7 @@ pub enum NotChosenReason {
     /// Connections to the Machine fail, or its responses are overdue.
     #[serde(rename = "out")]
     Unresponsive,
+    OnProbation,
     /// The data about the Machine is old.
     Old,
     /// The Machine seems to be at its hard limit.
@@ -110,6 +111,7 @@ impl NotChosenReason {
             Self::Dead => "its node is dead",
             Self::Suspect => "its node does not respond",
             Self::Unresponsive => "it accepts no connections or does not respond",
+            Self::OnProbation => "its check has failed lately",
             Self::Old => "its data is outdated",
             Self::Full => "at its hard limit",
             Self::Further => "further away",

@@ -118,7 +118,7 @@ fn failed_check_is_probed_at_once_and_then_every_second() {
             state.record_probe(now() + spec.grace, outcome).as_millis()
         })
     };
-    assert_eq!(pauses_ms(&spec), [15_000, 50, 1_000, 1_000, 15_000, 50]);
+    assert_eq!(pauses_ms(&spec), [15_000, 50, 1_000, 1_000, 100, 50]);
     assert_eq!(pauses_ms(&Spec { routing: false, ..spec }), [15_000; 6]);
 }
 
