@@ -68,6 +68,10 @@ impl Inbound for NodeInbound {
                     Ok(Bytes::new())
                 }
                 Query::Ping => Ok(Bytes::new()),
+                Query::Leaving(time_ms) => {
+                    this.node.peers.expect_leaving(peer, time_ms);
+                    Ok(Bytes::new())
+                }
                 Query::Restarting => {
                     this.node.peers.expect_restart(peer);
                     Ok(Bytes::new())

@@ -41,8 +41,8 @@ pub fn is_out_of_reach(cluster_view: &ClusterView, proximity: &dyn Proximity, to
 
 /// The sort key of an intermediate node; the smallest is the best. If the two `ends` are in different
 /// regions, nodes in these regions come last, since a failure between regions usually affects all nodes of a
-/// region. Otherwise the shortest path wins. The second half of the path is estimated from the distance
-/// between the regions.
+/// region. So do nodes that are about to restart. Otherwise the shortest path wins. The second half of the path
+/// is estimated from the distance between the regions.
 pub fn rank(
     (number, region): (NodeNumber, RegionCode),
     ends: [RegionCode; 2],
@@ -50,7 +50,8 @@ pub fn rank(
     regions: &Regions,
 ) -> (bool, Duration, NodeNumber) {
     let path_rtt = proximity.rtt(number) + regions.simulated_rtt(region, ends[1]);
-    (ends[0] != ends[1] && ends.contains(&region), path_rtt, number)
+    let shares_region = ends[0] != ends[1] && ends.contains(&region);
+    (shares_region || proximity.is_leaving(number), path_rtt, number)
 }
 
 #[cfg(test)]

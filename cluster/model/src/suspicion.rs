@@ -31,6 +31,10 @@ pub trait Proximity {
     fn is_restarting(&self, _node: NodeNumber) -> bool {
         false
     }
+    /// Whether the node drains before a restart. It still serves, but may cut a request that begins now.
+    fn is_leaving(&self, _node: NodeNumber) -> bool {
+        false
+    }
     /// Whether an intermediate node may be able to reach the node. False for a short time after a failure.
     fn has_relay(&self, _node: NodeNumber) -> bool {
         true

@@ -4,7 +4,8 @@
 //! in this order:
 //!
 //! 1. live nodes to dead ones, then responsive nodes to suspect ones, then Machines that are not ejected to
-//!    ejected ones ([`outlier`](crate::outlier)), then fresh data to data older than [`MAX_FRESH_AGE`];
+//!    ejected ones ([`outlier`](crate::outlier)), then those that are not on probation ([`health`](crate::health)), then
+//!    nodes that are not about to restart, then fresh data to data older than [`MAX_FRESH_AGE`];
 //! 2. the nearest region that has a Machine below its hard limit;
 //! 3. inside that region, Machines without overdue responses, then Machines below their soft limit;
 //! 4. among Machines below their soft limit, the shortest round trip, where differences of up to [`EQUAL_RTT`] do not count;
@@ -57,6 +58,8 @@ pub struct Candidate<'a> {
     pub suspect: bool,
     /// Whether gossip counts the Machine's node as alive.
     pub alive: bool,
+    /// Whether the Machine's node is about to restart.
+    pub is_leaving: bool,
     /// Whether this edge has ejected the Machine, because connections to it fail or it does not respond.
     pub is_ejected: bool,
     /// Whether responses of the Machine are overdue. Too few of its responses were measured to eject it for
@@ -178,6 +181,7 @@ pub fn verdicts<'a>(
             rtt: proximity.rtt(machine.node),
             suspect: proximity.suspect(machine.node),
             alive: node.is_some_and(|node| node.alive),
+            is_leaving: proximity.is_leaving(machine.node),
             is_ejected: estimate.is_some_and(|estimate| estimate.is_ejected(machine.state_ms, now_ms)),
             silent: estimate.is_some_and(|estimate| estimate.is_silent(machine.state_ms, now_ms)),
             age: node.map_or(Duration::MAX, |node| node.confirmed.age(now_ms)),
@@ -208,8 +212,8 @@ pub enum PickReason {
     AboveSoft,
     /// Every Machine seems to be at its hard limit. The worker decides whether it takes the request.
     SeemsFull,
-    /// No better Machine can take the request: this one is ejected, its node is suspect or dead, or its data
-    /// is old.
+    /// No better Machine can take the request: this one is ejected or on probation, its node is suspect, dead or about to
+    /// restart, or its data is old.
     LastResort,
 }
 
@@ -287,12 +291,19 @@ pub(crate) struct Tier {
     pub(crate) is_suspect: bool,
     pub(crate) is_ejected: bool,
     pub(crate) is_on_probation: bool,
+    pub(crate) is_leaving: bool,
     pub(crate) is_old: bool,
 }
 
 impl Tier {
-    const BEST: Self =
-        Self { is_dead: false, is_suspect: false, is_ejected: false, is_on_probation: false, is_old: false };
+    const BEST: Self = Self {
+        is_dead: false,
+        is_suspect: false,
+        is_ejected: false,
+        is_on_probation: false,
+        is_leaving: false,
+        is_old: false,
+    };
 }
 
 pub(crate) fn tier(candidate: &Candidate<'_>) -> Tier {
@@ -301,6 +312,7 @@ pub(crate) fn tier(candidate: &Candidate<'_>) -> Tier {
         is_suspect: candidate.suspect,
         is_ejected: candidate.is_ejected,
         is_on_probation: candidate.machine.record.standing == Standing::OnProbation,
+        is_leaving: candidate.is_leaving,
         is_old: candidate.age > MAX_FRESH_AGE,
     }
 }

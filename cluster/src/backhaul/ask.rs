@@ -269,6 +269,7 @@ fn priority(query: &Query) -> Priority {
         Query::ClusterStore(_)
         | Query::Ping
         | Query::Restarting
+        | Query::Leaving(_)
         | Query::Version
         | Query::ListenAddress
         | Query::Level

@@ -127,6 +127,13 @@ impl Peers {
         }
     }
 
+    /// Prefers other nodes to `node` until it connects again, for `time_ms` at most.
+    pub fn expect_leaving(&self, node: NodeNumber, time_ms: u32) {
+        if let Some(status) = self.statuses.load().get(&node) {
+            status.leaving_until_ms.store(clock::monotonic_ms() + u64::from(time_ms), Ordering::Relaxed);
+        }
+    }
+
     /// Holds requests for `node` until it connects again.
     pub fn expect_restart(&self, node: NodeNumber) {
         if let Some(status) = self.statuses.load().get(&node) {
@@ -185,9 +192,19 @@ impl Proximity for Peers {
         self.statuses.load().get(&node).is_some_and(|status| status.is_restarting())
     }
 
+    fn is_leaving(&self, node: NodeNumber) -> bool {
+        node != self.local
+            && self.statuses.load().get(&node).is_some_and(|status| is_before(&status.leaving_until_ms))
+    }
+
     fn has_relay(&self, node: NodeNumber) -> bool {
         self.statuses.load().get(&node).is_none_or(|status| status.detector.has_relay(clock::now()))
     }
+}
+
+fn is_before(until_ms: &AtomicU64) -> bool {
+    let until_ms = until_ms.load(Ordering::Relaxed);
+    until_ms > 0 && clock::monotonic_ms() < until_ms
 }
 
 /// The state of the connections to one peer.
@@ -200,6 +217,8 @@ pub(super) struct PeerStatus {
     detour_until_ms: AtomicU64,
     /// On the same clock; 0 unless the peer restarts.
     pub(super) restart_until_ms: AtomicU64,
+    /// On the same clock; 0 unless the peer drains before a restart.
+    pub(super) leaving_until_ms: AtomicU64,
     /// Wakes the task that probes the peer when the peer comes into use.
     pub(super) in_use: Notify,
 }
@@ -212,13 +231,13 @@ impl PeerStatus {
             refused_requests: AtomicU64::new(0),
             detour_until_ms: AtomicU64::new(0),
             restart_until_ms: AtomicU64::new(0),
+            leaving_until_ms: AtomicU64::new(0),
             in_use: Notify::new(),
         }
     }
 
     fn is_restarting(&self) -> bool {
-        let until_ms = self.restart_until_ms.load(Ordering::Relaxed);
-        until_ms > 0 && clock::monotonic_ms() < until_ms
+        is_before(&self.restart_until_ms)
     }
 
     /// Records that the peer is in use, so that it is probed more often for a while.

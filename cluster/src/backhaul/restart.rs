@@ -1,6 +1,8 @@
 //! Tells peers that this process ends, so that they hold their requests for the next one.
 //!
-//! A planned restart is announced by a query. For a crash, the node leaves a notice for each connection with another
+//! A planned restart is announced by a query before its drain, and by another after it.
+//!
+//! For a crash, the node leaves a notice for each connection with another
 //! process, which sends it to the peer's [`MeshSocket`](crate::mesh::MeshSocket). The notice has a secret that only the
 //! two ends of that connection know (RFC 5705), so it can be neither forged nor used again.
 
@@ -36,13 +38,24 @@ impl Backhaul {
         peers.values().flat_map(|peer| peer.conns().into_iter().map(|conn| (peer.number, conn))).collect()
     }
 
+    /// Asks the peers to prefer other nodes until this one has restarted, for `time` at most. Returns when the requests
+    /// that they have sent before have arrived.
+    pub async fn announce_leaving(&self, time: Duration) {
+        self.announce(Query::Leaving(time.as_millis().try_into().unwrap_or(u32::MAX))).await;
+    }
+
     /// Returns when the last requests of the peers have arrived.
     pub async fn announce_restart(&self) {
+        self.announce(Query::Restarting).await;
+    }
+
+    async fn announce(&self, query: Query) {
         let mut announcements = JoinSet::new();
         for peer in self.0.proximity.report().into_iter().filter(|peer| peer.connected && !peer.suspect) {
             let this = self.clone();
+            let query = query.clone();
             announcements.spawn(async move {
-                match this.ask(peer.node, Query::Restarting, ANNOUNCE_TIMEOUT).await {
+                match this.ask(peer.node, query, ANNOUNCE_TIMEOUT).await {
                     Ok(_) => tokio::time::sleep(peer.rtt * 2 + RETRANSMISSION_DELAY).await,
                     Err(error) => tracing::warn!(%error, "a node may not know of this restart"),
                 }

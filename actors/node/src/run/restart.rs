@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use skein_model::facts::RESTARTS_LEVEL;
+use skein_model::facts::{FAILOVER_LEVEL, RESTARTS_LEVEL};
 use tokio::time::{Instant, timeout_at};
 
 use crate::api_calls::ApiCalls;
@@ -14,6 +14,8 @@ pub(super) const CLOSE_TIMEOUT: Duration = Duration::from_millis(50);
 /// The same for the export of telemetry.
 pub(super) const FLUSH_TIMEOUT: Duration = Duration::from_millis(200);
 const OLDER_NODES_TIMEOUT: Duration = Duration::from_secs(1);
+/// Covers the steps between the drain and the announcement of the restart.
+const LEAVING_MARGIN: Duration = Duration::from_secs(10);
 
 #[derive(Clone)]
 pub(super) struct Handover {
@@ -28,6 +30,10 @@ impl Handover {
             tracing::debug!(%error, "the node restarts while clients are still sent to it");
         }
         let timeout = Duration::from_millis(node.config.drain_ms);
+        if node.cluster_store.state().level() >= FAILOVER_LEVEL {
+            node.backhaul.announce_leaving(timeout + LEAVING_MARGIN).await;
+        }
+
         let calls = timeout_at(Instant::now() + timeout, self.api_calls.in_flight());
         let do_peers_wait = node.cluster_store.state().level() >= RESTARTS_LEVEL;
         let announce = async {

@@ -123,8 +123,11 @@ impl Proximity for Links {
     }
 
     fn is_restarting(&self, node: NodeNumber) -> bool {
+        self.is_leaving(node) && Instant::now() >= self.truth.until - RESTART_GAP - LAST_REQUESTS
+    }
+
+    fn is_leaving(&self, node: NodeNumber) -> bool {
         self.truth.fault(Site::of(node)) == Some(Fault::RestartingNode)
-            && Instant::now() >= self.truth.until - RESTART_GAP - LAST_REQUESTS
     }
 
     fn has_relay(&self, node: NodeNumber) -> bool {

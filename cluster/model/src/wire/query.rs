@@ -106,6 +106,9 @@ pub enum Query {
     /// From format level 5 on. The answer has the [`DependencyFault`](crate::event::DependencyFault)s of these Machines in
     /// that time, as JSON.
     DependencyFaults(Vec<MachineId>, Period),
+    /// From format level 6 on: the sender will restart within this many milliseconds, so requests prefer other nodes. The
+    /// answer is empty.
+    Leaving(u32),
 }
 
 /// A data key, and the CA for nodes whose key it encrypts.
@@ -128,6 +131,7 @@ impl Query {
         match self {
             Self::Ping
             | Self::Restarting
+            | Self::Leaving(_)
             | Self::ListenAddress
             | Self::EgressOffer
             | Self::OfferKeys(_)

@@ -37,6 +37,7 @@ fn candidate<'a>(
         rtt: Duration::from_millis(rtt_ms),
         suspect: false,
         alive: true,
+        is_leaving: false,
         is_ejected: false,
         silent: false,
         age: Duration::ZERO,

@@ -67,6 +67,9 @@ impl<'a> Comparison<'a> {
         if other_tier.is_on_probation != chosen_tier.is_on_probation {
             return Some(NotChosenReason::OnProbation);
         }
+        if other_tier.is_leaving != chosen_tier.is_leaving {
+            return Some(NotChosenReason::Leaving);
+        }
         if other_tier.is_old != chosen_tier.is_old {
             return Some(NotChosenReason::Old);
         }

@@ -91,6 +91,7 @@ pub enum NotChosenReason {
     #[serde(rename = "out")]
     Unresponsive,
     OnProbation,
+    Leaving,
     /// The data about the Machine is old.
     Old,
     /// The Machine seems to be at its hard limit.
@@ -112,6 +113,7 @@ impl NotChosenReason {
             Self::Suspect => "its node does not respond",
             Self::Unresponsive => "it accepts no connections or does not respond",
             Self::OnProbation => "its check has failed lately",
+            Self::Leaving => "its node is about to restart",
             Self::Old => "its data is outdated",
             Self::Full => "at its hard limit",
             Self::Further => "further away",

@@ -45,6 +45,7 @@ fn candidate(machine: &Arc<MachineView>, rtt_ms: u64, load: u32) -> Candidate<'_
         rtt: Duration::from_millis(rtt_ms),
         suspect: false,
         alive: true,
+        is_leaving: false,
         is_ejected: false,
         silent: false,
         age: Duration::ZERO,

@@ -61,6 +61,7 @@ impl Peer {
         self.status.connections.fetch_add(1, Ordering::Relaxed);
         self.status.detector.record_message(clock::now());
         self.status.restart_until_ms.store(0, Ordering::Relaxed);
+        self.status.leaving_until_ms.store(0, Ordering::Relaxed);
         self.changed.notify_waiters();
         for message in self.take_queued_gossip() {
             self.send_gossip(shared, message);
