@@ -69,6 +69,13 @@ pub struct Candidate<'a> {
     pub age: Duration,
 }
 
+impl Candidate<'_> {
+    /// Whether a request would probably fail here, so that it is worth the start of another Machine.
+    pub(crate) fn is_avoided(&self) -> bool {
+        Tier { is_old: false, ..tier(self) } != Tier::BEST
+    }
+}
+
 /// Why a Machine cannot take the request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]

@@ -197,8 +197,8 @@ struct RegionState<'a> {
     starting_up: Vec<&'a MachineView>,
     /// Machines whose node is probably restarting; see [`will_return`].
     returning: Vec<&'a MachineView>,
-    /// Whether the request has tried a Machine of this region, which it cannot use again.
-    tried: bool,
+    /// Whether the request avoids a running Machine of this region, or has tried one.
+    has_unusable: bool,
 }
 
 /// Decides whether a request causes a start or waits for one. Without a start, the request would be sent to `pick`.
@@ -209,7 +209,9 @@ pub fn decide_start(
     request: WakeRequest<'_>,
     context: WakeContext<'_>,
 ) -> StartDecision {
-    let is_usable = |pick: &&Pick<'_>| pick.reason != PickReason::LastResort && !is_full(&pick.candidate);
+    let is_usable = |pick: &&Pick<'_>| {
+        pick.reason != PickReason::LastResort && !pick.candidate.is_avoided() && !is_full(&pick.candidate)
+    };
     let alternative = pick.filter(is_usable);
     let mut region_states: BTreeMap<RegionCode, RegionState<'_>> = BTreeMap::new();
     for (machine, verdict) in verdicts {
@@ -219,7 +221,13 @@ pub fn decide_start(
         state.rank = rank;
         state.rtt = Some(state.rtt.map_or(rtt, |known| known.min(rtt)));
         match verdict {
-            Ok(candidate) if candidate.alive && !candidate.suspect => state.running.push(candidate),
+            Ok(candidate) if candidate.is_avoided() => state.has_unusable = true,
+            Ok(candidate) => state.running.push(candidate),
+            // A Machine on such a node would be no better than the one that was picked.
+            Err(_)
+                if pick.is_some()
+                    && (context.proximity.suspect(machine.node)
+                        || context.proximity.is_leaving(machine.node)) => {}
             Err(why) if alternative.is_none() && will_return(machine, *why, request, context) => {
                 state.returning.push(machine);
             }
@@ -229,8 +237,8 @@ pub fn decide_start(
             Err(why) if will_be_ready(machine, *why, request, alternative.is_some(), context.now_ms) => {
                 state.starting_up.extend(may_start(machine, request, context).then_some(&***machine));
             }
-            Err(PassedOver::Tried) => state.tried = true,
-            Ok(_) | Err(_) => {}
+            Err(PassedOver::Tried) => state.has_unusable = true,
+            Err(_) => {}
         }
     }
     // A drained node may never return, so the request waits for it only if it can wait for no other Machine.
@@ -290,7 +298,7 @@ pub fn decide_start(
 fn start_target(region: RegionCode, state: &RegionState<'_>, request: WakeRequest<'_>) -> StartTarget {
     let names_machine = request.constraint.machine.is_some()
         || matches!(request.port, PublicPort::Udp(_))
-        || (state.tried && state.running.is_empty());
+        || (state.has_unusable && state.running.is_empty());
     let quickest = state.stopped.iter().chain(&state.starting_up).min_by_key(|machine| {
         let suspended = machine.record.state == MachineState::Suspended;
         (!is_withdrawn(machine), !suspended, start_duration_ms(machine.record.start_ms), machine.record.id)

@@ -49,8 +49,9 @@ impl<S: EdgeResources> Routing<S> {
             balance::pick(&candidates, &self.route.constraint, inputs.regions, rng).ok_or_else(|| {
                 self.tries.failed_attempts_code.unwrap_or_else(|| self.error_code_when_no_machine(app))
             });
-        if let Some(pause) = picked.as_ref().ok().and_then(|pick| self.pause_for_restart(pick, inputs)) {
-            return Choice::Wait(Wait::Pause(pause));
+        if let Some(choice) = picked.as_ref().ok().and_then(|pick| self.leave_named_target(pick, app, inputs))
+        {
+            return choice;
         }
         let start_decision = match &picked {
             // Fast path: a Machine was picked, there is no Machine to start, and the request has not waited for a
@@ -63,6 +64,12 @@ impl<S: EdgeResources> Routing<S> {
         };
         let should_send = picked.as_ref().is_ok_and(|pick| self.is_worth_trying(pick))
             && matches!(start_decision, StartDecision::Nothing | StartDecision::StartAndProceed(_));
+        if let Ok(pick) = &picked
+            && !matches!(start_decision, StartDecision::Wait(_))
+            && let Some(pause) = self.pause_for_restart(pick, inputs)
+        {
+            return Choice::Wait(Wait::Pause(pause));
+        }
         let constraint = &self.route.constraint;
         let picked_ref = picked.as_ref().map_err(|code| *code);
         let log = self.log.at(inputs.now.saturating_duration_since(self.arrival.began_at));
@@ -85,6 +92,23 @@ impl<S: EdgeResources> Routing<S> {
             Ok(_) => self.wait(start_decision, inputs),
             Err(code) => self.wait_retry_or_fail(code, start_decision, inputs),
         }
+    }
+
+    /// Gives up a preferred Machine, or the target of a replay with a fallback, if it would probably fail the request. A
+    /// node that is only suspect is tried, since a relay may reach it.
+    fn leave_named_target(
+        &mut self,
+        pick: &Pick<'_>,
+        app: &AppView,
+        inputs: &RoutingInputs<'_, S>,
+    ) -> Option<Choice> {
+        let tier = balance::tier(&pick.candidate);
+        let is_failing = tier.is_ejected || tier.is_on_probation || (tier.is_dead && tier.is_suspect);
+        if (is_failing || tier.is_leaving) && app.machines.len() > 1 && self.drop_preferred_machine(inputs) {
+            return Some(Choice::Reconsider);
+        }
+        (is_failing && self.replay.fallback.is_some())
+            .then(|| Choice::Fail(RoutingError::new(Cause::NoMachine, ErrorCode::PR01)))
     }
 
     /// A Machine whose node restarts is picked only if no other one can serve. The request then waits for that node.
