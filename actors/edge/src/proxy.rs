@@ -5,6 +5,7 @@ pub(crate) mod attempt;
 pub(crate) mod demand;
 pub(crate) mod encode;
 pub(crate) mod expect;
+mod hedging;
 pub(crate) mod hosts;
 pub(crate) mod idle_timeout;
 pub(crate) mod instruction;

@@ -388,7 +388,7 @@ impl RoutedRequest {
                     recorder.progress.borrow_mut().attempts += 1;
                     let ms = recorder.edge.clock.ms();
                     let estimate = recorder.edge.estimate(target.machine.record.id);
-                    estimate.record_sent(target.machine.state_ms, ms);
+                    estimate.record_sent(target.machine.health_ms, ms);
                     if self.client.is_upload() {
                         estimate.record_upload(ms);
                     } else {
@@ -490,12 +490,12 @@ impl RoutedRequest {
         let now_ms = self.recorder.edge.clock.ms();
         let machine = &target.machine;
         if matches!(failed.failure, Failure::Refused(RefuseReason::Connect(_))) {
-            estimate.record_connect_failure(machine.state_ms, now_ms);
+            estimate.record_connect_failure(machine.health_ms, now_ms);
         }
         if let Some(load) = failed.load {
             estimate.record_worker_count(load, now_ms);
         }
-        estimate.record_end(AttemptEnd::Failed, sent_ms, now_ms);
+        estimate.record_end(AttemptEnd::Failed(failed.failure), sent_ms, now_ms);
         {
             let mut progress = self.recorder.progress.borrow_mut();
             progress.full += u32::from(failed.failure == Failure::Refused(RefuseReason::Full));
@@ -590,8 +590,8 @@ fn known(machine: &MachineView, constraint: &Constraint, edge: &Edge) -> KnownMa
         alive: node.is_some_and(|node| node.alive),
         age: node.map_or(std::time::Duration::MAX, |node| node.confirmed.age(now_ms)),
         suspect: edge.peers.suspect(machine.node),
-        ejected: estimate.is_ejected(machine.state_ms, now_ms),
-        silent: estimate.is_silent(machine.state_ms, now_ms),
+        ejected: estimate.is_ejected(machine.health_ms, now_ms, constraint.repetition),
+        silent: estimate.is_silent(machine.health_ms, now_ms, constraint.repetition),
         rtt: edge.peers.rtt(machine.node),
         load,
         soft,

@@ -98,6 +98,8 @@ pub struct MachineView {
     /// When this node learned of the Machine's current state, on the same clock. After a restart the state is new, even
     /// if it has the same name.
     pub state_ms: u64,
+    /// The same for the Machine's current state and health. What an edge has observed before this time no longer counts.
+    pub health_ms: u64,
     /// Number of restarts since the Machine was last reported healthy: 0 if it was healthy since its last
     /// start or is suspended, and 255 if it was never reported healthy. It is at least 1 while the Machine is
     /// started and has not been healthy since its start.
@@ -263,6 +265,11 @@ fn fold_node(
             state_ms: known
                 .filter(|known| !has_state_changed(&known.record, record))
                 .map_or(now_ms, |known| known.state_ms),
+            health_ms: known
+                .filter(|known| {
+                    !has_state_changed(&known.record, record) && known.record.healthy == record.healthy
+                })
+                .map_or(now_ms, |known| known.health_ms),
             unhealthy_restarts: unhealthy_restarts(known.map(|known| &**known), record),
         };
         machines.insert(*id, Arc::new(view));

@@ -36,6 +36,7 @@ use skein_model::suspicion::Proximity;
 use smallvec::SmallVec;
 
 use crate::estimate::Estimates;
+use crate::retry::Repetition;
 
 /// A link with a round trip of this length is slow. Those between continents are shorter.
 pub const SLOW_ROUND_TRIP: Duration = Duration::from_millis(400);
@@ -124,6 +125,8 @@ pub struct Constraint {
     pub prefer: Vec<String>,
     /// Machines that must not get the request.
     pub exclude: Vec<MachineId>,
+    /// Decides how soon the request may test a Machine that seems to hang.
+    pub repetition: Repetition,
 }
 
 /// A Machine, and whether it can take the request.
@@ -189,8 +192,11 @@ pub fn verdicts<'a>(
             suspect: proximity.suspect(machine.node),
             alive: node.is_some_and(|node| node.alive),
             is_leaving: proximity.is_leaving(machine.node),
-            is_ejected: estimate.is_some_and(|estimate| estimate.is_ejected(machine.state_ms, now_ms)),
-            silent: estimate.is_some_and(|estimate| estimate.is_silent(machine.state_ms, now_ms)),
+            is_ejected: estimate.is_some_and(|estimate| {
+                estimate.is_ejected(machine.health_ms, now_ms, constraint.repetition)
+            }),
+            silent: estimate
+                .is_some_and(|estimate| estimate.is_silent(machine.health_ms, now_ms, constraint.repetition)),
             age: node.map_or(Duration::MAX, |node| node.confirmed.age(now_ms)),
         })
     };

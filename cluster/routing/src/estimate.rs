@@ -9,9 +9,11 @@ use std::hash::{BuildHasherDefault, Hasher};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
+use skein_model::code::ErrorCode;
 use skein_model::id::MachineId;
 
 use crate::outlier::Outlier;
+use crate::retry::{Failure, Repetition};
 
 /// How long a worker's count of requests in flight is used to estimate the requests of other edges, in
 /// milliseconds.
@@ -83,7 +85,7 @@ pub struct Estimate {
     own_at_worker_count: AtomicU32,
     /// When `worker_count` was received; 0 means never.
     worker_count_at_ms: AtomicU64,
-    outlier: Outlier,
+    pub(crate) outlier: Outlier,
 }
 
 /// How a request that this edge sent to a Machine ended.
@@ -91,9 +93,11 @@ pub struct Estimate {
 pub enum AttemptEnd {
     /// The Machine answered. [`Estimate::record_response`] was called before.
     Answered,
-    Failed,
-    /// The client disconnected before there was an answer.
+    Failed(Failure),
+    /// The client disconnected before there was an answer, or a hedge was answered first.
     Abandoned,
+    /// It was a hedge, and the earlier attempt was answered first.
+    NotNeeded,
 }
 
 impl Estimate {
@@ -126,7 +130,11 @@ impl Estimate {
         self.own.fetch_sub(1, Ordering::AcqRel);
         match end {
             AttemptEnd::Answered => {}
-            AttemptEnd::Failed => self.outlier.record_missing_response(now_ms),
+            AttemptEnd::NotNeeded
+            | AttemptEnd::Failed(
+                Failure::Refused(_) | Failure::Unreachable | Failure::Broken { code: ErrorCode::PU03, .. },
+            ) => self.outlier.record_unrelated_failure(now_ms),
+            AttemptEnd::Failed(Failure::Broken { .. }) => self.outlier.record_missing_response(now_ms),
             AttemptEnd::Abandoned => self.outlier.record_client_disconnect(now_ms, sent_ms),
         }
     }
@@ -172,13 +180,13 @@ impl Estimate {
 
     /// Whether the Machine, whose state began at `state_ms`, is ejected because connections fail or responses
     /// stall.
-    pub fn is_ejected(&self, state_ms: u64, now_ms: u64) -> bool {
-        self.outlier.is_ejected(state_ms, now_ms)
+    pub fn is_ejected(&self, state_ms: u64, now_ms: u64, repetition: Repetition) -> bool {
+        self.outlier.is_ejected(state_ms, now_ms, repetition)
     }
 
     /// Whether responses of the Machine, whose state began at `state_ms`, are overdue.
-    pub fn is_silent(&self, state_ms: u64, now_ms: u64) -> bool {
-        self.outlier.is_silent(state_ms, now_ms)
+    pub fn is_silent(&self, state_ms: u64, now_ms: u64, repetition: Repetition) -> bool {
+        self.outlier.is_silent(state_ms, now_ms, repetition)
     }
 }
 
@@ -195,8 +203,8 @@ mod tests {
         estimate.record_sent(state_ms, 1);
         assert_eq!(estimate.load(1_001), 6);
         assert_eq!(estimate.load(1_001 + WORKER_COUNT_VALID_MS), 2, "an old count is not used");
-        estimate.record_end(AttemptEnd::Failed, 1, 1_002);
-        estimate.record_end(AttemptEnd::Failed, 1, 1_002);
+        estimate.record_end(AttemptEnd::Failed(Failure::Unreachable), 1, 1_002);
+        estimate.record_end(AttemptEnd::Failed(Failure::Unreachable), 1, 1_002);
         assert_eq!(estimate.load(9_000), 0);
     }
 
@@ -207,7 +215,7 @@ mod tests {
         estimates.get_or_create(machine).record_sent(1, 1);
         estimates.retain_known(|_| false);
         assert_eq!(estimates.len(), 1);
-        estimates.get_or_create(machine).record_end(AttemptEnd::Failed, 1, 2);
+        estimates.get_or_create(machine).record_end(AttemptEnd::Failed(Failure::Unreachable), 1, 2);
         estimates.retain_known(|_| false);
         assert!(estimates.is_empty() && estimates.get(machine).is_none());
     }

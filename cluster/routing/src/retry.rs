@@ -10,6 +10,17 @@ use skein_model::wire::{RefuseReason, Refused};
 /// client gets error PR03. A replay starts the count again.
 pub const MAX_ATTEMPTS: u32 = 90;
 
+/// When a request may be sent a second time.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum Repetition {
+    /// Perhaps never: it is not idempotent, or it has a body, which may outgrow its buffer.
+    Unsafe,
+    #[default]
+    AfterFailure,
+    /// Also while its first attempt waits: it is a GET or HEAD without a body or an upgrade.
+    Concurrent,
+}
+
 /// How an attempt failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]

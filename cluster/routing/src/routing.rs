@@ -15,7 +15,7 @@
 //! ```
 //!
 //! Each submodule holds one rule: `choice` selects the Machine, `attempt` the path to it, `retries` handles failures,
-//! `queueing` waits for a free slot or a start, `replays` follows `fly-replay`,
+//! `hedging` sends a request to a second Machine, `queueing` waits for a free slot or a start, `replays` follows `fly-replay`,
 //! `preferred` handles Machines that the client or an instruction names, and `replay_cache` uses and fills
 //! the replay cache. `rewrite` holds the changes to the request, `resources` the inputs of all rules,
 //! `state` their data, and `step` their results.
@@ -31,6 +31,7 @@
 
 mod attempt;
 mod choice;
+mod hedging;
 mod preferred;
 mod queueing;
 mod replay_cache;
@@ -43,6 +44,7 @@ mod step;
 
 use std::time::{Duration, Instant};
 
+pub use hedging::{HEDGE_INTERVAL, Hedge};
 pub use preferred::{FORCED_PAUSES, PREFERRED_START};
 pub use replays::{BodyError, Client, Instruction};
 pub use resources::{DecisionReport, EdgeResources, Event, QueuePlace, RoutingInputs, Start};
@@ -62,6 +64,7 @@ use crate::balance::Constraint;
 use crate::explain::{DecisionLog, Steps};
 use crate::queue::{MachineFilter, ServiceKey};
 use crate::replay::client_selection::ClientSelection;
+use crate::retry::Repetition;
 
 impl<S: EdgeResources> Routing<S> {
     /// Routes a request for the public `port` of an app. `selection` holds the Machines and regions that the
@@ -75,7 +78,13 @@ impl<S: EdgeResources> Routing<S> {
         timeouts: Timeouts,
     ) -> Self {
         let mut routing = Self {
-            arrival: Arrival { began_at, timeouts, port: port.into(), mark },
+            arrival: Arrival {
+                began_at,
+                timeouts,
+                port: port.into(),
+                repetition: Repetition::default(),
+                mark,
+            },
             history: History { is_replayable: true, ..History::default() },
             replay: ReplayState::default(),
             route: Route { app: app.app.id, constraint: Constraint::default(), named: None },
@@ -89,6 +98,11 @@ impl<S: EdgeResources> Routing<S> {
         };
         routing.apply_selection(app, selection);
         routing
+    }
+
+    /// Says when an HTTP request may be sent a second time. The default suits connections.
+    pub fn set_repetition(&mut self, repetition: Repetition) {
+        self.arrival.repetition = repetition;
     }
 
     /// Decides the next step. `inputs` must hold the newest cluster view.

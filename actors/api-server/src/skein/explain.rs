@@ -372,6 +372,7 @@ mod tests {
             let reason = Some(PickReason::Only);
             let machines = vec![judged(machine)];
             RecordedStep::Decided(DecisionRecord {
+                is_hedge: false,
                 at_us: 0,
                 candidates: 1,
                 by: None,

@@ -3,32 +3,41 @@
 
 mod remote;
 
-use std::time::Instant;
+use std::future::poll_fn;
+use std::pin::pin;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
 
 use http::header::{HOST, TRANSFER_ENCODING};
 use http::uri::Authority;
 use http::{HeaderMap, Method, Request, StatusCode, Uri, response};
 use hyper::upgrade::OnUpgrade;
+use skein_clock as clock;
 use skein_cluster::admission::AdmissionRequest;
+use skein_model::cluster_view::ClusterView;
 use skein_model::code::ErrorCode;
+use skein_model::machine::{HttpOptions, MachineConfig};
 use skein_model::wire::{Refused, Target};
 use skein_model::{AppId, attr};
 use skein_routing::explain::{MAX_TEXT, bounded};
 use skein_routing::headers::{FLY_PREFERRED_INSTANCE_UNAVAILABLE, FLY_REPLAY_CACHE_STATUS, TRACEPARENT};
 use skein_routing::retry;
-use skein_routing::retry::Failure;
-use skein_routing::routing::{AttemptTarget, Failed, Repeatable, Routing};
+use skein_routing::retry::{Failure, Repetition};
+use skein_routing::routing::{AttemptTarget, Failed, Repeatable, RequestRewrite, Routing};
 
 use crate::body::buffered::{BufferedBody, BufferedBodyReader, RequestBody};
 use crate::protocol::validators;
 use crate::proxy::request_headers::MachineHeaders;
 use crate::proxy::response_source::{AttemptGuards, ResponseSource, UpgradedMachine};
 use crate::proxy::state::ProxyState;
-use crate::proxy::{expect, instruction};
+use crate::proxy::{expect, idle_timeout, instruction};
 use crate::shared::client_addresses::ClientAddresses;
 use crate::shared::interim::InterimSender;
 use crate::shared::trace::Trace;
 use crate::worker::admission::{AdmittedRequest, log_refusal};
+
+/// How often an attempt checks whether its request's body still arrives. Well below [`skein_routing::outlier::STALL`].
+const UPLOAD_INTERVAL: Duration = Duration::from_millis(200);
 
 /// A client's request in the form that the Machine gets.
 #[derive(Debug)]
@@ -117,49 +126,181 @@ impl ProxiedRequest<'_> {
             && self.repeatable().is_replayable
     }
 
-    /// Records that a worker has admitted the request.
-    fn on_admitted(&mut self, routing: &mut Routing<ProxyState>) {
-        routing.on_admitted();
-        if let Some(body) = &self.body {
-            body.admit();
+    pub(crate) fn repetition(&self) -> Repetition {
+        if self.body.is_some() || !retry::is_idempotent(&self.method) {
+            Repetition::Unsafe
+        } else if matches!(self.method, Method::GET | Method::HEAD) && self.upgrade.is_none() {
+            Repetition::Concurrent
+        } else {
+            Repetition::AfterFailure
         }
     }
 
     /// The headers for an attempt. Where possible this is the original map, whose spare capacity hyper can
     /// use.
-    fn headers(&mut self, routing: &Routing<ProxyState>, trace: Option<&Trace>) -> HeaderMap {
-        let mut headers = match routing.rewrite() {
-            Some(rewrite) => rewrite.headers(|| self.headers.take()),
-            None => self.headers.take(),
-        };
-        if self.strengthens_tags {
+    pub(crate) fn take_headers(&mut self, routing: &Routing<ProxyState>) -> HeaderMap {
+        rewritten_headers(routing, || self.headers.take())
+    }
+}
+
+pub(crate) fn rewritten_headers(
+    routing: &Routing<ProxyState>,
+    original: impl FnOnce() -> HeaderMap,
+) -> HeaderMap {
+    match routing.rewrite() {
+        Some(rewrite) => rewrite.headers(original),
+        None => original(),
+    }
+}
+
+pub(crate) fn http_options(
+    config: Option<&MachineConfig>,
+    service: usize,
+    port: u16,
+) -> Option<&HttpOptions> {
+    config?.services.get(service)?.port(port)?.http_options.as_ref()
+}
+
+/// Called when a worker has admitted the request.
+type OnAdmitted<'a> = &'a mut (dyn FnMut() + Send);
+
+/// An attempt. It does not borrow the routing, which may decide on a second one meanwhile.
+pub(crate) struct Attempt<'a> {
+    state: &'a ProxyState,
+    cluster_view: &'a ClusterView,
+    request: &'a ProxiedRequest<'a>,
+    target: &'a AttemptTarget,
+    trace: &'a Trace,
+    began: Instant,
+    /// The position among the attempts of the request, from 1.
+    number: u32,
+    /// Path and query, if the request was rewritten.
+    rewritten_target: Option<Box<Uri>>,
+    /// The changes to the request, if it is traced.
+    traced_rewrite: Option<Box<RequestRewrite>>,
+    answer_deadline: Instant,
+    replay_until: Option<Instant>,
+}
+
+impl<'a> Attempt<'a> {
+    pub(crate) fn new(
+        state: &'a ProxyState,
+        cluster_view: &'a ClusterView,
+        request: &'a ProxiedRequest<'a>,
+        target: &'a AttemptTarget,
+        routing: &Routing<ProxyState>,
+        trace: &'a Trace,
+        began: Instant,
+    ) -> Self {
+        let rewrite = routing.rewrite();
+        Self {
+            state,
+            cluster_view,
+            request,
+            target,
+            trace,
+            began,
+            number: routing.attempts(),
+            rewritten_target: rewrite.map(|rewrite| Box::new(rewrite.target(&request.target).clone())),
+            traced_rewrite: if trace.is_sampled() { rewrite.cloned().map(Box::new) } else { None },
+            answer_deadline: routing.answer_deadline(),
+            replay_until: routing.replay_until(),
+        }
+    }
+
+    /// Sends the request, and records the result in the estimate of the Machine.
+    pub(crate) async fn make(&self, mut headers: HeaderMap, on_admitted: OnAdmitted<'_>) -> Outcome {
+        let Self { state, request, target, .. } = *self;
+        if let Some(connection) = request.addresses.private_connection()
+            && let Some(network) = &state.config.machine_network
+        {
+            network.on_request_routed(connection, target.machine.record.id);
+        }
+        if request.strengthens_tags {
             validators::strengthen(&mut headers);
         }
-        if let Some(context) = trace.and_then(Trace::header) {
-            headers.insert(TRACEPARENT, context);
+
+        let mut in_flight = state.estimates.record_sent(
+            &target.machine,
+            self.cluster_view,
+            clock::monotonic_ms_at(self.began),
+        );
+        in_flight.set_end_if_dropped(target.end_if_dropped);
+        let mut outcome = {
+            let report = |is_uploading| in_flight.set_uploading(is_uploading);
+            // Boxed: most requests have neither a body nor an idle timeout.
+            let mut upload =
+                request.body.as_ref().map(|body| Box::pin(body.follow_upload(UPLOAD_INTERVAL, report)));
+            let mut idle = self.idle_timeout().map(|limit| Box::pin(self.fail_when_idle(limit)));
+            let mut sending = pin!(async {
+                if target.machine.node == state.config.node {
+                    self.send_local(&mut headers, on_admitted).await
+                } else {
+                    // Boxed: this future is large, and most requests stay on their node.
+                    Box::pin(self.send_remote(&mut headers, on_admitted)).await
+                }
+            });
+            poll_fn(|cx| {
+                upload.take_if(|upload| upload.as_mut().poll(cx).is_ready());
+                let sent = sending.as_mut().poll(cx);
+                match &mut idle {
+                    Some(idle) if sent.is_pending() => idle.as_mut().poll(cx),
+                    Some(_) | None => sent,
+                }
+            })
+            .await
+        };
+
+        let now = clock::now();
+        match &mut outcome {
+            Outcome::Answered(response) => {
+                in_flight.record_response(response.load, clock::monotonic_ms_at(now));
+                response.guards.in_flight = Some(in_flight);
+            }
+            Outcome::Failed(failed) => {
+                failed.took = now.saturating_duration_since(self.began);
+                in_flight.record_failure(&target.machine, *failed, clock::monotonic_ms_at(now));
+            }
         }
-        headers
+        outcome
     }
 
-    /// Path and query for an attempt.
-    fn target<'r>(&'r self, routing: &'r Routing<ProxyState>) -> &'r Uri {
-        routing.rewrite().map_or(&self.target, |rewrite| rewrite.target(&self.target))
+    fn idle_timeout(&self) -> Option<Duration> {
+        let AttemptTarget { machine, service, .. } = self.target;
+        http_options(machine.config.as_deref(), *service, self.request.addresses.public.port())?
+            .effective_idle_timeout()
     }
 
-    pub(crate) async fn send_local(
-        &mut self,
-        state: &ProxyState,
-        target: &AttemptTarget,
-        routing: &mut Routing<ProxyState>,
-        trace: &Trace,
-        now: Instant,
-    ) -> Outcome {
+    /// Fails with PC05 if the Machine does not read the request's body for `limit`.
+    async fn fail_when_idle(&self, limit: Duration) -> Outcome {
+        let frames_read = self.request.body.as_ref().map(BufferedBody::frames_read);
+        idle_timeout::until_stalled(limit, || {
+            frames_read.as_ref().map_or(Some(0), |frames_read| frames_read())
+        })
+        .await;
+        self.state.metrics.idle.fetch_add(1, Ordering::Relaxed);
+        broken_attempt(ErrorCode::PC05, true)
+    }
+
+    fn note_admitted(&self, on_admitted: OnAdmitted<'_>) {
+        on_admitted();
+        if let Some(body) = &self.request.body {
+            body.admit();
+        }
+    }
+
+    fn path_and_query(&self) -> Uri {
+        self.rewritten_target.as_deref().unwrap_or(&self.request.target).clone()
+    }
+
+    async fn send_local(&self, headers: &mut HeaderMap, on_admitted: OnAdmitted<'_>) -> Outcome {
+        let Self { state, target, trace, began: now, .. } = *self;
         let machine = Target::Machine(target.machine.record.id);
-        let port = self.addresses.public.port();
+        let port = self.request.addresses.public.port();
         let admission_request =
             AdmissionRequest { app: target.app, port, target: machine, hops: 0, edge: state.config.node };
         let admitted = {
-            let admission = match routing.replay_until() {
+            let admission = match self.replay_until {
                 None => state.worker.admit_request(admission_request, now).await,
                 Some(until) => {
                     let admission = state.worker.admit_request(admission_request, now);
@@ -174,25 +315,25 @@ impl ProxiedRequest<'_> {
             match admission {
                 Ok(admitted) => admitted,
                 Err(refusal) => {
-                    log_refusal(self.request_id(), admission_request, &refusal);
+                    log_refusal(self.request.request_id(), admission_request, &refusal);
                     return Outcome::Failed(refused_attempt(&refusal));
                 }
             }
         };
-        let span = machine_span(state, trace, &self.method, target.app, &admitted);
-        note_attempt(&span, routing);
-        let body = self.reader().map_or_else(RequestBody::empty, RequestBody::buffered);
-        self.on_admitted(routing);
+        let span = machine_span(state, trace, &self.request.method, target.app, &admitted);
+        note_attempt(&span, self);
+        let body = self.request.reader().map_or_else(RequestBody::empty, RequestBody::buffered);
+        self.note_admitted(on_admitted);
         let mut request = Box::new(Request::new(body));
-        *request.method_mut() = self.method.clone();
-        *request.uri_mut() = self.target(routing).clone();
-        *request.headers_mut() = self.headers(routing, Some(&span));
+        *request.method_mut() = self.request.method.clone();
+        *request.uri_mut() = self.path_and_query();
+        *request.headers_mut() = with_trace_context(headers, Some(&span));
         note_target(&span, &request);
         let machine = admitted.machine();
-        let waiting_body = self.body_awaiting_continue();
+        let waiting_body = self.request.body_awaiting_continue();
         let expectation = waiting_body.map(|body| expect::forward(body, &mut request, state.worker.tasks()));
         let allow_continue = waiting_body.map(BufferedBody::continue_callback);
-        let interim = self.interim.clone();
+        let interim = self.request.interim.clone();
         if allow_continue.is_some() || interim.is_some() {
             hyper::ext::on_informational(&mut *request, move |response| {
                 match (response.status(), &allow_continue) {
@@ -211,7 +352,8 @@ impl ProxiedRequest<'_> {
                 note_status(&span, &head);
                 let guards =
                     AttemptGuards { in_flight: None, _upload: None, link_wait: None, _trace: Some(span) };
-                let upgrade = self.upgrade.as_ref().and_then(|_| head.extensions.remove::<OnUpgrade>());
+                let upgrade =
+                    self.request.upgrade.as_ref().and_then(|_| head.extensions.remove::<OnUpgrade>());
                 let body = Box::new(body);
                 let source = match upgrade {
                     Some(upgrade) => {
@@ -230,15 +372,23 @@ impl ProxiedRequest<'_> {
     }
 }
 
+/// Takes the headers, and adds the context of `span` to them.
+fn with_trace_context(headers: &mut HeaderMap, span: Option<&Trace>) -> HeaderMap {
+    if let Some(context) = span.and_then(Trace::header) {
+        headers.insert(TRACEPARENT, context);
+    }
+    std::mem::take(headers)
+}
+
 /// Records in the span of an attempt its number and the changes to the request.
-fn note_attempt(span: &Trace, routing: &Routing<ProxyState>) {
+fn note_attempt(span: &Trace, attempt: &Attempt<'_>) {
     if !span.is_sampled() {
         return;
     }
-    if routing.attempts() > 1 {
-        span.set(attr::RESEND, || i64::from(routing.attempts() - 1));
+    if attempt.number > 1 {
+        span.set(attr::RESEND, || i64::from(attempt.number - 1));
     }
-    let Some(rewrite) = routing.rewrite() else { return };
+    let Some(rewrite) = &attempt.traced_rewrite else { return };
     if let Some(hop) = rewrite.hop() {
         span.set(attr::REPLAY_HOP, || i64::from(hop.number));
         span.set(attr::REPLAY_KIND, || hop.kind);

@@ -4,52 +4,14 @@
 
 use std::time::Duration;
 
-use skein_model::cluster_view::ClusterView;
-use skein_model::code::ErrorCode;
-use skein_routing::routing::{AttemptTarget, Routing};
 use tokio::time::{Instant, sleep};
-
-use crate::body::buffered::BufferedBody;
-use crate::proxy::attempt::{Outcome, ProxiedRequest, broken_attempt};
-use crate::proxy::state::ProxyState;
-use crate::shared::trace::Trace;
 
 /// Checks per limit. The limit can be exceeded by a tenth.
 const CHECKS: u32 = 10;
 
-/// A request, and the arguments that are needed to send it.
-type AttemptArguments<'r, 'c> =
-    (&'r mut ProxiedRequest<'c>, &'r AttemptTarget, &'r mut Routing<ProxyState>, &'r Trace);
-
-/// Makes one attempt, which fails with PC05 if the Machine neither reads the request's body nor responds for
-/// `limit`.
-pub(crate) async fn attempt(
-    limit: Duration,
-    state: &ProxyState,
-    cluster_view: &ClusterView,
-    (request, target, routing, trace): AttemptArguments<'_, '_>,
-    now: std::time::Instant,
-) -> Outcome {
-    let frames_read = request.body.as_ref().map(BufferedBody::frames_read);
-    let sending = async {
-        match target.machine.node == state.config.node {
-            true => request.send_local(state, target, routing, trace, now).await,
-            false => request.send_remote(state, cluster_view, target, routing, trace).await,
-        }
-    };
-    tokio::select! {
-        biased;
-        outcome = sending => outcome,
-        () = until_stalled(limit, || frames_read.as_ref().map_or(Some(0), |frames_read| frames_read())) => {
-            state.metrics.idle.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
-            broken_attempt(ErrorCode::PC05, true)
-        }
-    }
-}
-
 /// Completes when the count of `frames_read` has not changed for `limit`. `None` means that the edge waits
 /// for the client, which has its own timeout.
-async fn until_stalled(limit: Duration, frames_read: impl Fn() -> Option<u64>) {
+pub(super) async fn until_stalled(limit: Duration, frames_read: impl Fn() -> Option<u64>) {
     let mut last_count = frames_read();
     let mut last_change = Instant::now();
     while last_change.elapsed() < limit {

@@ -78,7 +78,8 @@ impl<'c> MachineHeaders<'c> {
         Ok(())
     }
 
-    fn rebuild(&self) -> HeaderMap {
+    /// Builds a further map, for an attempt beside the one that has taken the first.
+    pub(crate) fn rebuild(&self) -> HeaderMap {
         let mut map = unpack(&self.copy, |_| true);
         // `new` has converted the same headers without an error.
         let _same: Result<(), RequestLoop> = self.convert(&mut map);

@@ -1,10 +1,8 @@
 //! Routes an HTTP request to a Machine: performs the steps that [`skein_routing::routing`] decides, until a
 //! Machine responds or the routing gives up.
 
-use std::future::poll_fn;
-use std::pin::pin;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use http::{Method, StatusCode};
 use skein_clock as clock;
@@ -13,21 +11,15 @@ use skein_model::attr;
 use skein_model::cluster_view::ClusterView;
 use skein_model::code::ErrorCode;
 use skein_model::machine::{HttpOptions, MachineConfig};
-use skein_model::wire::RefuseReason;
 use skein_routing::replay::Form;
-use skein_routing::retry::Failure;
-use skein_routing::routing::{AttemptTarget, Failed, Repeatable, Routing, RoutingError, Step};
+use skein_routing::routing::{AttemptTarget, Routing, RoutingError, Step};
 
-use crate::proxy::attempt::{MachineResponse, Outcome, ProxiedRequest};
+use crate::proxy::attempt::{Attempt, MachineResponse, Outcome, ProxiedRequest, http_options};
 use crate::proxy::reply::Reply;
 use crate::proxy::response_source::ResponseSource;
 use crate::proxy::state::ProxyState;
-use crate::proxy::{idle_timeout, instruction, waiting};
-use crate::shared::estimates::InFlight;
+use crate::proxy::{hedging, instruction, waiting};
 use crate::shared::trace::Trace;
-
-/// How often an attempt checks whether its request's body still arrives. Well below [`skein_routing::outlier::STALL`].
-const UPLOAD_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The service that responded, and the configuration of its Machine.
 pub(crate) struct RespondingService {
@@ -41,12 +33,8 @@ impl RespondingService {
     }
 
     pub(crate) fn options(&self, port: u16) -> Option<&HttpOptions> {
-        options(self.config.as_ref(), self.service, port)
+        http_options(self.config.as_deref(), self.service, port)
     }
-}
-
-fn options(config: Option<&Arc<MachineConfig>>, service: usize, port: u16) -> Option<&HttpOptions> {
-    config?.services.get(service)?.port(port)?.http_options.as_ref()
 }
 
 /// Sends the request to Machines until one of them responds.
@@ -63,52 +51,31 @@ pub(crate) async fn route(
 ) -> Result<(Box<MachineResponse>, RespondingService), Reply> {
     let mut now = started;
     let is_head = request.method == Method::HEAD;
+    routing.set_repetition(request.repetition());
     loop {
         let step = decide(state, &cluster_view, routing, trace, now, rng);
         match step {
             Step::Attempt(target) => {
-                if let Some(connection) = request.addresses.private_connection()
-                    && let Some(network) = &state.config.machine_network
-                {
-                    network.on_request_routed(connection, target.machine.record.id);
-                }
-                let mut in_flight =
-                    state.estimates.record_sent(&target.machine, &cluster_view, clock::monotonic_ms_at(now));
-                let outcome = {
-                    let report = |is_uploading| in_flight.set_uploading(is_uploading);
-                    // Boxed: most requests have no body.
-                    let mut upload = request
-                        .body
-                        .as_ref()
-                        .map(|body| Box::pin(body.follow_upload(UPLOAD_INTERVAL, report)));
-                    let mut attempt =
-                        pin!(attempt(state, &cluster_view, request, &target, routing, trace, now));
-                    poll_fn(|cx| {
-                        upload.take_if(|upload| upload.as_mut().poll(cx).is_ready());
-                        attempt.as_mut().poll(cx)
-                    })
-                    .await
+                let (target, outcome) = if target.may_hedge {
+                    Box::pin(hedging::attempt(state, &cluster_view, request, target, routing, trace, now))
+                        .await
+                } else {
+                    let headers = request.take_headers(routing);
+                    let attempt = Attempt::new(state, &cluster_view, request, &target, routing, trace, now);
+                    let outcome = attempt.make(headers, &mut || routing.on_admitted()).await;
+                    (target, outcome)
                 };
-                let sent_at = std::mem::replace(&mut now, clock::now());
                 let mut response = match outcome {
                     Outcome::Answered(response) => response,
                     Outcome::Failed(failed) => {
-                        let failed = Failed { took: now.saturating_duration_since(sent_at), ..failed };
-                        let repeatable = request.repeatable();
-                        note_failure(
-                            state,
-                            &cluster_view,
-                            &target,
-                            failed,
-                            repeatable,
-                            (routing, in_flight),
-                            now,
-                        );
+                        now = clock::now();
+                        let estimates = state.estimates.load();
+                        let inputs = state.routing_inputs(&cluster_view, &estimates, now);
+                        routing.on_failure(&target, failed, request.repeatable(), &inputs);
                         cluster_view = state.reader.load();
                         continue;
                     }
                 };
-                in_flight.record_response(response.load, clock::monotonic_ms_at(now));
                 let is_upgraded = matches!(response.source, ResponseSource::Upgraded(_));
                 if response.head.status == StatusCode::SWITCHING_PROTOCOLS && !is_upgraded {
                     // The client did not ask for an upgrade.
@@ -118,11 +85,13 @@ pub(crate) async fn route(
                 let form = instruction::form(&response.head.headers)
                     .filter(|form| !is_upgraded || *form == Form::Header);
                 if is_head && instruction::repeats_head_as_get(request, form, &mut response) {
+                    now = clock::now();
                     cluster_view = state.reader.load();
                     continue;
                 }
                 let Some(form) = form else {
                     if request.retries_with_weak_tags(response.head.status) {
+                        now = clock::now();
                         cluster_view = state.reader.load();
                         continue;
                     }
@@ -130,10 +99,9 @@ pub(crate) async fn route(
                     if let Some(body) = &request.body {
                         body.stop_buffering();
                     }
-                    response.guards.in_flight = Some(in_flight);
                     return Ok((response, RespondingService::new(&target)));
                 };
-                drop(in_flight);
+                response.guards.in_flight = None;
                 Box::pin(instruction::follow(state, (form, response), &target.machine, routing)).await;
             }
             Step::Wait(wait) => {
@@ -147,60 +115,6 @@ pub(crate) async fn route(
         now = clock::now();
         cluster_view = state.reader.load();
     }
-}
-
-/// Sends the request to a Machine.
-async fn attempt(
-    state: &ProxyState,
-    cluster_view: &ClusterView,
-    request: &mut ProxiedRequest<'_>,
-    target: &AttemptTarget,
-    routing: &mut Routing<ProxyState>,
-    trace: &Trace,
-    now: Instant,
-) -> Outcome {
-    let machine = &target.machine;
-    let options = options(machine.config.as_ref(), target.service, request.addresses.public.port());
-    match options.and_then(HttpOptions::effective_idle_timeout) {
-        None if machine.node == state.config.node => {
-            request.send_local(state, target, routing, trace, now).await
-        }
-        // Boxed: these futures are large, and most requests stay on their node.
-        None => Box::pin(request.send_remote(state, cluster_view, target, routing, trace)).await,
-        Some(idle) => {
-            let arguments = (request, target, routing, trace);
-            Box::pin(idle_timeout::attempt(idle, state, cluster_view, arguments, now)).await
-        }
-    }
-}
-
-/// Records a failed attempt in the Machine's estimate and in the routing, before the next decision.
-pub(crate) fn note_failure(
-    state: &ProxyState,
-    cluster_view: &ClusterView,
-    target: &AttemptTarget,
-    failed: Failed,
-    repeatable: Repeatable,
-    (routing, in_flight): (&mut Routing<ProxyState>, InFlight),
-    now: Instant,
-) {
-    let now_ms = clock::monotonic_ms_at(now);
-    // Record this before the attempt ends, so that no other request sees the Machine as neither ejected nor
-    // being tried.
-    if matches!(failed.failure, Failure::Refused(RefuseReason::Connect(_))) {
-        in_flight.estimate().record_connect_failure(target.machine.state_ms, now_ms);
-    }
-    if let Some(load) = failed.load {
-        in_flight.estimate().record_worker_count(load, now_ms);
-    }
-    in_flight.record_failure();
-    tracing::debug!(machine = %target.machine.record.id, failure = ?failed.failure, "attempt failed");
-    routing.on_failure(
-        target,
-        failed,
-        repeatable,
-        &state.routing_inputs(cluster_view, &state.estimates.load(), now),
-    );
 }
 
 /// Decides the next step, and records the decision in the trace.

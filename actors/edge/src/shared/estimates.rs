@@ -6,7 +6,10 @@ use arc_swap::{ArcSwap, Guard};
 use skein_clock as clock;
 use skein_model::MachineId;
 use skein_model::cluster_view::{ClusterView, MachineView};
+use skein_model::wire::RefuseReason;
 use skein_routing::estimate::{AttemptEnd, Estimate, Estimates};
+use skein_routing::retry::Failure;
+use skein_routing::routing::Failed;
 
 /// The table size from which estimates of removed Machines are cleaned up.
 const CLEANUP_SIZE: usize = 64;
@@ -45,7 +48,7 @@ impl SharedEstimates {
         now_ms: u64,
     ) -> InFlight {
         let estimate = self.of(machine.record.id, cluster_view);
-        estimate.record_sent(machine.state_ms, now_ms);
+        estimate.record_sent(machine.health_ms, now_ms);
         InFlight { estimate, sent_ms: now_ms, ended: AttemptEnd::Abandoned, is_uploading: false }
     }
 }
@@ -63,6 +66,10 @@ pub(crate) struct InFlight {
 impl InFlight {
     pub(crate) fn estimate(&self) -> &Estimate {
         &self.estimate
+    }
+
+    pub(crate) fn set_end_if_dropped(&mut self, end: AttemptEnd) {
+        self.ended = end;
     }
 
     /// Records whether the request's body still arrives.
@@ -90,8 +97,17 @@ impl InFlight {
     }
 
     /// Records that the attempt failed.
-    pub(crate) fn record_failure(mut self) {
-        self.ended = AttemptEnd::Failed;
+    pub(crate) fn record_failure(mut self, machine: &MachineView, failed: Failed, now_ms: u64) {
+        // Record this before the attempt ends, so that no other request sees the Machine as neither ejected nor
+        // being tried.
+        if matches!(failed.failure, Failure::Refused(RefuseReason::Connect(_))) {
+            self.estimate.record_connect_failure(machine.health_ms, now_ms);
+        }
+        if let Some(load) = failed.load {
+            self.estimate.record_worker_count(load, now_ms);
+        }
+        tracing::debug!(machine = %machine.record.id, failure = ?failed.failure, "attempt failed");
+        self.ended = AttemptEnd::Failed(failed.failure);
     }
 }
 

@@ -26,7 +26,7 @@ use skein_splice::Stream;
 use tokio::io::{AsyncWrite, AsyncWriteExt as _};
 
 use crate::proxy::attempt::refused_attempt;
-use crate::proxy::routing::{decide, note_failure};
+use crate::proxy::routing::decide;
 use crate::proxy::state::ProxyState;
 use crate::proxy::{hosts, waiting};
 use crate::shared::client_addresses::ClientAddresses;
@@ -140,14 +140,13 @@ pub(crate) async fn serve(
                     Err(failed) => {
                         let failed = Failed { took: now.saturating_duration_since(sent_at), ..failed };
                         let repeatable = Repeatable { is_idempotent: true, is_replayable: true };
-                        note_failure(
-                            state,
-                            &cluster_view,
+                        in_flight.record_failure(&target.machine, failed, clock::monotonic_ms_at(now));
+                        let estimates = state.estimates.load();
+                        routing.on_failure(
                             &target,
                             failed,
                             repeatable,
-                            (&mut routing, in_flight),
-                            now,
+                            &state.routing_inputs(&cluster_view, &estimates, now),
                         );
                     }
                 }

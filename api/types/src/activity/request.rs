@@ -161,6 +161,7 @@ pub(super) mod tests {
             facts: None,
         };
         RecordedStep::Decided(DecisionRecord {
+            is_hedge: false,
             at_us: 0,
             candidates: 1,
             reason: None,

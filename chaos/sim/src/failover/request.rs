@@ -15,12 +15,12 @@ use skein_routing::estimate::{AttemptEnd, Estimate};
 use skein_routing::replay::Form;
 use skein_routing::replay::cache::cache_fields::{CacheFields, CacheKey};
 use skein_routing::replay::client_selection::read_selection;
-use skein_routing::retry::Failure;
+use skein_routing::retry::{Failure, Repetition};
 use skein_routing::routing::{
-    AttemptTarget, Client, EdgeResources, Failed, Instruction, Repeatable, ReplayCacheState, Routing, Step,
-    Timeouts, Wait, WaitEnd,
+    AttemptTarget, Client, EdgeResources, Failed, HEDGE_INTERVAL, Hedge, Instruction, Repeatable,
+    ReplayCacheState, Routing, Step, Timeouts, Wait, WaitEnd,
 };
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::case::{Case, Choice, Site};
 use super::edge::Edge;
@@ -78,7 +78,7 @@ impl<'a> Request<'a> {
                 Step::Attempt(target) if is_udp => return self.datagram(Site::of(target.machine.node)).await,
                 Step::Wait(_) if is_udp => return Outcome::Hung,
                 Step::Attempt(target) => {
-                    let result = self.attempt(&target, routing.replays(), routing.replay_until()).await;
+                    let (target, result) = self.hedged_attempt(&target, &mut routing, &mut rng).await;
                     match result {
                         Ok(Answer::Final(outcome)) => return outcome,
                         Ok(Answer::Connected) => return self.converse(Site::of(target.machine.node)).await,
@@ -116,6 +116,9 @@ impl<'a> Request<'a> {
         edge.count_request(edge.app, edge.truth.now_ms());
         let app = &edge.cluster_view.borrow().apps[&edge.app];
         let mut routing = Routing::new(app, port, selection.clone(), 0, now(), TIMEOUTS);
+        if case.choice.is_http() {
+            routing.set_repetition(if case.is_post { Repetition::Unsafe } else { Repetition::Concurrent });
+        }
         if case.choice == Choice::ReplayCached {
             let key = CacheKey { host: "shop.test".into(), path: b"/cart"[..].into(), session: None };
             let state = ReplayCacheState::new(edge.app, key, selection, 0);
@@ -141,6 +144,44 @@ impl<'a> Request<'a> {
         self.edge.decide(|inputs| routing.on_instruction(&instruction, inputs));
     }
 
+    /// Returns the result that counts, with its target.
+    async fn hedged_attempt(
+        &self,
+        target: &AttemptTarget,
+        routing: &mut Routing<Edge>,
+        rng: &mut Seed,
+    ) -> (AttemptTarget, Result<Answer, Failed>) {
+        let replays = routing.replays();
+        let replay_until = routing.replay_until();
+        let attempt = async |target: AttemptTarget| {
+            let result = self.attempt(&target, replays, replay_until).await;
+            (target, result)
+        };
+        let mut first = pin!(attempt(target.clone()));
+        if !target.may_hedge {
+            return first.await;
+        }
+
+        let mut pause = HEDGE_INTERVAL;
+        let mut second = pin!(loop {
+            if let Ok(ended) = timeout(pause, &mut first).await {
+                return ended;
+            }
+            match self.edge.decide(|inputs| routing.hedge(target, inputs, rng)) {
+                Hedge::Attempt(second) => break attempt(second),
+                Hedge::Later(next) => pause = next,
+            }
+        });
+        let (ended, other) = tokio::select! {
+            biased;
+            ended = &mut first => (ended, second),
+            ended = &mut second => (ended, first),
+        };
+        let (target, Err(failed)) = &ended else { return ended };
+        self.edge.decide(|inputs| routing.on_hedge_failure(target, *failed, inputs));
+        other.await
+    }
+
     /// Makes an attempt, and reports it to the estimate of its Machine.
     async fn attempt(
         &self,
@@ -151,7 +192,7 @@ impl<'a> Request<'a> {
         let edge = self.edge;
         let estimate = edge.estimates.get(target.machine.record.id).expect("each Machine has an estimate");
         let sent_ms = edge.truth.now_ms();
-        estimate.record_sent(target.machine.state_ms, sent_ms);
+        estimate.record_sent(target.machine.health_ms, sent_ms);
         let mut in_flight = InFlight { edge, estimate, sent_ms, end: AttemptEnd::Abandoned };
 
         let result = match self.case.choice.instruction() {
@@ -169,9 +210,9 @@ impl<'a> Request<'a> {
             }
             Err(failed) => {
                 if matches!(failed.failure, Failure::Refused(RefuseReason::Connect(_))) {
-                    estimate.record_connect_failure(target.machine.state_ms, now_ms);
+                    estimate.record_connect_failure(target.machine.health_ms, now_ms);
                 }
-                AttemptEnd::Failed
+                AttemptEnd::Failed(failed.failure)
             }
         };
         drop(in_flight);

@@ -346,6 +346,7 @@ fn cluster_view(machines: &[TestMachine]) -> ClusterView {
         (machine.change)(&mut record);
         let config = config(&format!(r#"{{"services":[{}]}}"#, service(machine.settings)));
         let view = MachineView {
+            health_ms: 0,
             record: Arc::new(record),
             node,
             region: machine.region.parse().unwrap(),

@@ -56,6 +56,13 @@ impl Steps {
         self.steps.last()?.decision()
     }
 
+    /// Marks the decision that was just recorded as that of a hedge.
+    pub(crate) fn mark_hedge(&mut self) {
+        if let (Some(RecordedStep::Decided(decided)), 0) = (self.steps.last_mut(), self.left_out) {
+            decided.is_hedge = true;
+        }
+    }
+
     /// Why the last decision did not choose the other Machines, with the number of Machines for each reason, for
     /// traces. At most 300 bytes.
     pub fn passed_over(&self) -> String {
@@ -147,6 +154,7 @@ impl DecisionLog<'_> {
             code: picked.err(),
             more: saturating_u32(verdicts.len() - machines.len()),
             by,
+            is_hedge: false,
             machines,
         }));
     }

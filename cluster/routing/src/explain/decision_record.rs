@@ -31,6 +31,9 @@ pub struct DecisionRecord {
     pub machines: SmallVec<[MachineVerdict; 1]>,
     /// The number of Machines that are not listed.
     pub more: u32,
+    /// Whether the attempt before this decision still waited for its response.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_hedge: bool,
 }
 
 /// A replay cache entry. It is created once and shared by the records of all requests that use the entry.

@@ -157,6 +157,11 @@ fn decision_text(decided: &DecisionRecord) -> (String, Vec<String>) {
     };
     let by = decided.by.as_ref().map(|by| format!("by the replay cache of {}: to {}", by.of, by.to));
     let mut more = Vec::from_iter(by);
+    if decided.is_hedge {
+        more.push(
+            "sent once more, because the first Machine seems to hang; the first answer wins".to_owned(),
+        );
+    }
     let mut chosen = None;
     for judged in &decided.machines {
         let MachineVerdict { machine, .. } = judged;

@@ -77,7 +77,13 @@ pub fn resolve(
         }
     };
     let exclude = if replay.elsewhere { vec![source] } else { Vec::new() };
-    let constraint = Constraint { machine, regions: replay.regions.clone(), prefer: Vec::new(), exclude };
+    let constraint = Constraint {
+        machine,
+        regions: replay.regions.clone(),
+        prefer: Vec::new(),
+        exclude,
+        ..Constraint::default()
+    };
     Ok(Target { app: target.app.id, constraint })
 }
 

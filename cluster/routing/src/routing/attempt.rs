@@ -11,6 +11,7 @@ use super::state::RelayState;
 use super::step::AttemptTarget;
 use super::{Choice, Routing};
 use crate::balance::{Candidate, Pick};
+use crate::estimate::AttemptEnd;
 
 impl AttemptTarget {
     /// The node that the attempt is sent to.
@@ -96,6 +97,10 @@ impl<S: EdgeResources> Routing<S> {
         self.set_preferred_unavailable_header(machine.record.id);
         self.history.attempts += 1;
         self.history.target = Some((machine.record.id, machine.node));
+        let estimate = inputs.estimates.get(machine.record.id);
+        let is_test =
+            estimate.is_some_and(|estimate| estimate.outlier.is_test(machine.health_ms, inputs.now_ms));
+        let may_hedge = self.may_hedge(machine, is_test, inputs);
         let machine = Arc::clone(machine);
         Choice::Attempt(AttemptTarget {
             app: self.route.app,
@@ -105,6 +110,10 @@ impl<S: EdgeResources> Routing<S> {
             may_switch_machine,
             may_relay,
             is_hop_down: via.is_none() && (suspect || !alive),
+            may_hedge,
+            end_if_dropped: AttemptEnd::Abandoned,
+            is_test,
+            sent_ms: inputs.now_ms,
         })
     }
 

@@ -14,6 +14,7 @@ use super::{Cause, Routing, RoutingError, Wait};
 use crate::autostop::wake;
 use crate::autostop::wake::{StartDecision, WaitHistory, WakeContext, WakeRequest};
 use crate::balance::{Candidate, PassedOver, Pick, SLOW_ROUND_TRIP, Verdict};
+use crate::retry::Repetition;
 use crate::{balance, queue};
 
 const RESTART_PAUSE: Duration = Duration::from_millis(20);
@@ -30,6 +31,11 @@ impl<S: EdgeResources> Routing<S> {
         }
         let Some(app) = inputs.cluster_view.apps.get(&self.route.app) else {
             return Choice::Fail(RoutingError::new(Cause::NoMachine, ErrorCode::PR01));
+        };
+        // A hedge does not go to the source of a replay, so a test could lose a request that its fallback would save.
+        self.route.constraint.repetition = match self.replay.fallback {
+            Some(_) => Repetition::AfterFailure,
+            None => self.arrival.repetition,
         };
         let verdicts = self.machine_verdicts(app, inputs);
         // If this request is not queued yet and others are, it queues behind them, even if a Machine has room.
@@ -185,7 +191,11 @@ impl<S: EdgeResources> Routing<S> {
 
     /// Returns a verdict on each Machine of the app: either a candidate for this request, or the reason why the Machine
     /// is passed over.
-    fn machine_verdicts<'a>(&self, app: &'a AppView, inputs: &RoutingInputs<'_, S>) -> balance::Verdicts<'a> {
+    pub(super) fn machine_verdicts<'a>(
+        &self,
+        app: &'a AppView,
+        inputs: &RoutingInputs<'_, S>,
+    ) -> balance::Verdicts<'a> {
         let RoutingInputs { cluster_view, proximity, estimates, now_ms, .. } = *inputs;
         let mut verdicts = balance::verdicts(
             app,
@@ -216,7 +226,7 @@ impl<S: EdgeResources> Routing<S> {
     /// Decides whether to start a Machine, and whether the request waits for it. `pick` is the running Machine that the
     /// balancer selected, or `None` if there is none or other requests are queued first. `wait_history` tells whether
     /// the request already waited for a start.
-    fn decide_start(
+    pub(super) fn decide_start(
         &self,
         verdicts: &[Verdict<'_>],
         pick: Option<&Pick<'_>>,

@@ -17,7 +17,7 @@ use crate::replay::fallback::Reason;
 use crate::replay::{Form, Replay, Transform};
 
 /// The changes for the next attempts.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub struct RequestRewrite {
     /// The current replay.
     hop: Option<Hop>,

@@ -20,6 +20,7 @@ use crate::replay::cache::table::Entry;
 use crate::replay::client_selection::ClientSelection;
 use crate::replay::fallback::FallbackTarget;
 use crate::replay::{Form, Replay};
+use crate::retry::Repetition;
 
 /// The time limits for routing a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -55,6 +56,7 @@ pub(super) struct Arrival {
     pub(super) began_at: Instant,
     pub(super) timeouts: Timeouts,
     pub(super) port: PublicPort,
+    pub(super) repetition: Repetition,
     /// The mark of the replay cache, which is its number of invalidations.
     pub(super) mark: u64,
 }

@@ -7,6 +7,8 @@ use skein_model::cluster_view::MachineView;
 use skein_model::code::ErrorCode;
 use skein_model::id::{AppId, NodeNumber};
 
+use crate::estimate::AttemptEnd;
+
 /// The next action of the caller.
 #[derive(Debug)]
 pub enum Step {
@@ -72,6 +74,13 @@ pub struct AttemptTarget {
     pub(super) may_relay: bool,
     /// Whether the next hop was dead or suspect when the Machine was picked.
     pub(super) is_hop_down: bool,
+    /// Whether the caller should call [`Routing::hedge`](super::Routing::hedge) while this attempt has no response.
+    pub may_hedge: bool,
+    /// What to tell the Machine's estimate if the attempt is dropped before it has a result.
+    pub end_if_dropped: AttemptEnd,
+    /// Whether the Machine was suspected of hanging when it was picked.
+    pub(super) is_test: bool,
+    pub(super) sent_ms: u64,
 }
 
 /// What the request does next.

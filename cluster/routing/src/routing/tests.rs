@@ -103,6 +103,7 @@ fn machine(id: u64, region: &str) -> Arc<MachineView> {
         config_before: None,
         seen_ms: 0,
         state_ms: 0,
+        health_ms: 0,
         unhealthy_restarts: 0,
     })
 }

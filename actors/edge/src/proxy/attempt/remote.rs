@@ -5,19 +5,18 @@ use std::pin::Pin;
 use std::time::Instant;
 
 use http::header::EXPECT;
-use http::{StatusCode, response};
+use http::{HeaderMap, StatusCode, response};
 use skein_clock as clock;
 use skein_cluster::backhaul::{FrameReceiver, FrameSender, FrameStream, OpenError, StreamError};
 use skein_model::attr;
-use skein_model::cluster_view::ClusterView;
 use skein_model::code::ErrorCode;
 use skein_model::wire::{Frame, Preamble, Protocol, RefuseReason, RequestHead, Reset, ResponseHead, Target};
 use skein_routing::retry::Failure;
-use skein_routing::routing::{AttemptTarget, Failed, Routing};
+use skein_routing::routing::{AttemptTarget, Failed};
 
 use super::{
-    MachineResponse, Outcome, ProxiedRequest, broken_attempt, note_attempt, note_refusal, note_status,
-    refused_attempt,
+    Attempt, MachineResponse, OnAdmitted, Outcome, broken_attempt, note_attempt, note_refusal, note_status,
+    refused_attempt, with_trace_context,
 };
 use crate::body::buffered::{BufferedBody, BufferedBodyReader};
 use crate::body::frames::{FrameBody, SendBodyError, send_body};
@@ -27,51 +26,37 @@ use crate::proxy::state::ProxyState;
 use crate::shared::interim::is_interim;
 use crate::shared::trace::Trace;
 
-/// The path of an attempt to its Machine, and what is needed to judge its failures.
-#[derive(Clone, Copy)]
-struct AttemptPath<'a> {
-    state: &'a ProxyState,
-    cluster_view: &'a ClusterView,
-    target: &'a AttemptTarget,
-}
-
-impl ProxiedRequest<'_> {
+impl Attempt<'_> {
     /// Sends the request to a Machine of another node: directly, or through a relay node while this node
     /// cannot reach the other.
-    pub(crate) async fn send_remote(
-        &mut self,
-        state: &ProxyState,
-        cluster_view: &ClusterView,
-        target: &AttemptTarget,
-        routing: &mut Routing<ProxyState>,
-        trace: &Trace,
-    ) -> Outcome {
-        let path = AttemptPath { state, cluster_view, target };
+    pub(super) async fn send_remote(&self, headers: &mut HeaderMap, on_admitted: OnAdmitted<'_>) -> Outcome {
+        let Self { state, cluster_view, target, trace, .. } = *self;
         if target.via.is_some() {
             state.peers.relay_started(target.machine.node);
         }
         let span = backhaul_span(trace, target);
         span.set_app(&cluster_view.cluster_store, target.app);
         span.set_peer(&cluster_view.cluster_store, target.via.unwrap_or(target.machine.node));
-        note_attempt(&span, routing);
+        note_attempt(&span, self);
         let traceparent = span.traceparent();
         // If the request is traced, the other node derives the Machine's trace context from the preamble.
-        let mut headers = self.headers(routing, traceparent.is_none().then_some(&span));
+        let mut headers = with_trace_context(headers, traceparent.is_none().then_some(&span));
         let mut continue_at = None;
-        if self.body_awaiting_continue().is_some() {
+        if self.request.body_awaiting_continue().is_some() {
             headers.insert(EXPECT, expect::CONTINUE);
             continue_at = Some(clock::now() + expect::DECISION_TIMEOUT);
         }
-        let preamble = self.preamble(state, target, routing.answer_deadline(), traceparent);
-        let head = RequestHead { method: self.method.clone(), target: self.target(routing).clone(), headers };
-        let reader = self.reader();
-        let has_no_more_data = reader.is_none() && self.upgrade.is_none();
+        let preamble = self.preamble(traceparent);
+        let head =
+            RequestHead { method: self.request.method.clone(), target: self.path_and_query(), headers };
+        let reader = self.request.reader();
+        let has_no_more_data = reader.is_none() && self.request.upgrade.is_none();
         let trailers = has_no_more_data.then_some(Frame::Trailers(Vec::new()));
         let frames = [Frame::RequestHead(head)].into_iter().chain(trailers);
 
-        let abandoned = path.until_abandoned(self.body.as_ref().map(BufferedBody::replayable));
+        let abandoned = self.until_abandoned(self.request.body.as_ref().map(BufferedBody::replayable));
         tokio::pin!(abandoned);
-        let opened = path.open(preamble, frames, abandoned.as_mut(), routing.replay_until()).await;
+        let opened = self.open(preamble, frames, abandoned.as_mut()).await;
         let (sender, mut receiver) = match opened {
             Ok(stream) => stream.split(),
             Err(failed) => {
@@ -80,7 +65,7 @@ impl ProxiedRequest<'_> {
             }
         };
         let (upload, upgrade_sender) = self.send_rest(state, reader, sender);
-        let received = self.receive_head(path, &mut receiver, continue_at, abandoned, routing, &span).await;
+        let received = self.receive_head(&mut receiver, continue_at, abandoned, on_admitted, &span).await;
         let head = match received {
             Ok(head) => head,
             Err(failed) => return Outcome::Failed(failed),
@@ -109,17 +94,12 @@ impl ProxiedRequest<'_> {
         Outcome::Answered(Box::new(MachineResponse { head, source, load, guards }))
     }
 
-    fn preamble(
-        &self,
-        state: &ProxyState,
-        target: &AttemptTarget,
-        deadline: Instant,
-        traceparent: Option<String>,
-    ) -> Preamble {
-        let remaining = deadline.saturating_duration_since(clock::now());
+    fn preamble(&self, traceparent: Option<String>) -> Preamble {
+        let Self { state, target, .. } = *self;
+        let remaining = self.answer_deadline.saturating_duration_since(clock::now());
         Preamble {
             app: target.app,
-            port: self.addresses.public.port(),
+            port: self.request.addresses.public.port(),
             protocol: Protocol::Http,
             target: Target::Machine(target.machine.record.id),
             deadline_ms: u32::try_from(remaining.as_millis()).unwrap_or(u32::MAX),
@@ -127,9 +107,9 @@ impl ProxiedRequest<'_> {
             hops: 0,
             edge: state.config.node,
             edge_region: state.config.region,
-            client: self.addresses.client,
-            public: self.addresses.public,
-            request_id: self.request_id().to_owned(),
+            client: self.request.addresses.client,
+            public: self.request.addresses.public,
+            request_id: self.request.request_id().to_owned(),
             traceparent,
         }
     }
@@ -144,7 +124,7 @@ impl ProxiedRequest<'_> {
     ) -> (Option<AbortOnDrop>, Option<FrameSender>) {
         match reader {
             Some(reader) => (Some(AbortOnDrop(state.worker.tasks().spawn(upload(reader, sender)))), None),
-            None if self.upgrade.is_some() => (None, Some(sender)),
+            None if self.request.upgrade.is_some() => (None, Some(sender)),
             None => {
                 // The request is sent completely. If the stream is closed already, the next read returns the
                 // error.
@@ -157,18 +137,17 @@ impl ProxiedRequest<'_> {
     /// Reads frames until the head of the response. The client may send its body at `continue_at` at the
     /// latest.
     async fn receive_head(
-        &mut self,
-        path: AttemptPath<'_>,
+        &self,
         receiver: &mut FrameReceiver,
         mut continue_at: Option<Instant>,
         mut abandoned: Pin<&mut impl Future<Output = ()>>,
-        routing: &mut Routing<ProxyState>,
+        on_admitted: OnAdmitted<'_>,
         span: &Trace,
     ) -> Result<ResponseHead, Failed> {
         let lost = |code| Failed::new(Failure::Broken { code, reached_app: true });
-        let idempotent = self.method.is_idempotent();
+        let idempotent = self.request.method.is_idempotent();
         let mut admitted = false;
-        let mut first = path.first_frame(receiver, routing.answer_deadline(), continue_at.is_some()).await;
+        let mut first = self.first_frame(receiver, self.answer_deadline, continue_at.is_some()).await;
         loop {
             let frame = match first.take() {
                 Some(frame) => frame,
@@ -177,34 +156,34 @@ impl ProxiedRequest<'_> {
                     frame = receiver.next() => frame,
                     () = &mut abandoned, if idempotent => {
                         span.fail("suspect");
-                        return Err(path.failure(lost(ErrorCode::PU03), true));
+                        return Err(self.failure(lost(ErrorCode::PU03), true));
                     }
-                    () = tokio::time::sleep_until(routing.answer_deadline().into()), if !admitted => {
+                    () = tokio::time::sleep_until(self.answer_deadline.into()), if !admitted => {
                         span.fail("timeout");
                         return Err(lost(ErrorCode::PU03));
                     }
                     () = expect::sleep_until(continue_at), if continue_at.is_some() => {
                         continue_at = None;
-                        self.allow_continue();
+                        self.request.allow_continue();
                         continue;
                     }
                 },
             };
             match frame {
-                Ok(Some(Frame::Continue)) => self.allow_continue(),
+                Ok(Some(Frame::Continue)) => self.request.allow_continue(),
                 Ok(Some(Frame::Admitted(admitted_frame))) if !admitted => {
                     admitted = true;
-                    path.note_admission(admitted_frame.load);
-                    self.on_admitted(routing);
+                    self.note_admission(admitted_frame.load);
+                    self.note_admitted(on_admitted);
                 }
                 Ok(Some(Frame::Refused(refusal))) if !admitted => {
-                    path.note_relay_end(refusal.reason != RefuseReason::Unreachable);
+                    self.note_relay_end(refusal.reason != RefuseReason::Unreachable);
                     note_refusal(span, &refusal);
                     return Err(refused_attempt(&refusal));
                 }
                 Ok(Some(Frame::ResponseHead(head))) if admitted => match StatusCode::from_u16(head.status) {
                     Ok(status) if is_interim(status) => {
-                        if let Some(interim) = &self.interim {
+                        if let Some(interim) = &self.request.interim {
                             interim.send(status, head.headers);
                         }
                     }
@@ -222,19 +201,17 @@ impl ProxiedRequest<'_> {
                     return Err(lost(ErrorCode::PU03));
                 }
                 Err(error) => {
-                    tracing::debug!(node = %path.target.next_hop(), %error, "the stream to the worker failed");
+                    tracing::debug!(node = %self.target.next_hop(), %error, "the stream to the worker failed");
                     span.fail("stream");
-                    return Err(lost(path.code_of(&error)));
+                    return Err(lost(self.code_of(&error)));
                 }
             }
         }
     }
-}
 
-impl AttemptPath<'_> {
     /// Waits until the next hop is suspect and the request can be sent elsewhere. `is_replayable` says
     /// whether its body can be sent again; it is `None` without a body.
-    async fn until_abandoned(self, is_replayable: Option<impl Fn() -> bool>) {
+    async fn until_abandoned(&self, is_replayable: Option<impl Fn() -> bool>) {
         self.state.peers.until_suspect(self.target.next_hop()).await;
         // If no other path or Machine is available, keep waiting: the node may only be slow.
         if !self.may_abandon(is_replayable.is_none_or(|is_replayable| is_replayable())) {
@@ -243,8 +220,8 @@ impl AttemptPath<'_> {
     }
 
     /// Whether to send the request elsewhere, which takes a retry from the app's budget.
-    fn may_abandon(self, can_repeat: bool) -> bool {
-        let Self { state, cluster_view, target } = self;
+    fn may_abandon(&self, can_repeat: bool) -> bool {
+        let Self { state, cluster_view, target, .. } = *self;
         let estimates = state.estimates.load();
         target
             .try_abandon_silent_hop(can_repeat, &state.routing_inputs(cluster_view, &estimates, clock::now()))
@@ -252,8 +229,8 @@ impl AttemptPath<'_> {
 
     /// The failure of an attempt that was given up because of its path. If there is another path, the failure
     /// says nothing about the Machine.
-    fn failure(self, failed: Failed, is_budget_charged: bool) -> Failed {
-        let Self { state, cluster_view, target } = self;
+    fn failure(&self, failed: Failed, is_budget_charged: bool) -> Failed {
+        let Self { state, cluster_view, target, .. } = *self;
         let estimates = state.estimates.load();
         let inputs = state.routing_inputs(cluster_view, &estimates, clock::now());
         Failed { is_stale: target.has_other_path(&inputs), is_budget_charged, ..failed }
@@ -261,13 +238,12 @@ impl AttemptPath<'_> {
 
     /// Opens a stream to the next hop, and sends the first frames in the same write.
     async fn open(
-        self,
+        &self,
         preamble: Preamble,
         frames: impl Iterator<Item = Frame>,
         abandoned: Pin<&mut impl Future<Output = ()>>,
-        replay_until: Option<Instant>,
     ) -> Result<FrameStream, Failed> {
-        let Self { state, cluster_view, target } = self;
+        let Self { state, cluster_view, target, .. } = *self;
         let node = target.next_hop();
         // If gossip has received nothing from this node for seconds, over any path, the attempt fails once the
         // node is suspect, even without an alternative. Later attempts fail at once while it stays suspect.
@@ -282,7 +258,7 @@ impl AttemptPath<'_> {
                 timeout()
             }
             () = state.peers.until_suspect(node), if is_dead => timeout(),
-            () = expect::sleep_until(replay_until) => timeout(),
+            () = expect::sleep_until(self.replay_until) => timeout(),
         };
         opened.map_err(|error| {
             tracing::debug!(%node, %error, "no stream to the worker could be opened");
@@ -293,10 +269,10 @@ impl AttemptPath<'_> {
         })
     }
 
-    /// Waits for the first frame. Returns `None` at the earliest time at which [`ProxiedRequest::receive_head`] has
+    /// Waits for the first frame. Returns `None` at the earliest time at which [`Self::receive_head`] has
     /// to act without a frame. Most responses arrive before that, so one timer is enough for them.
     async fn first_frame(
-        self,
+        &self,
         receiver: &mut FrameReceiver,
         deadline: Instant,
         awaits_continue: bool,
@@ -314,21 +290,21 @@ impl AttemptPath<'_> {
     }
 
     /// Records that the worker has admitted the request, and its number of requests in flight.
-    fn note_admission(self, load: u32) {
-        let Self { state, cluster_view, target } = self;
+    fn note_admission(&self, load: u32) {
+        let Self { state, cluster_view, target, .. } = *self;
         state.estimates.of(target.machine.record.id, cluster_view).record_worker_count(load, state.now_ms());
         self.note_relay_end(true);
     }
 
     /// Records whether the request has reached the Machine's node, if a relay node forwards it.
-    fn note_relay_end(self, has_reached_node: bool) {
+    fn note_relay_end(&self, has_reached_node: bool) {
         if self.target.via.is_some() {
             self.state.peers.relay_ended(self.target.machine.node, has_reached_node);
         }
     }
 
     /// The error code for a stream that failed before the response.
-    fn code_of(self, error: &StreamError) -> ErrorCode {
+    fn code_of(&self, error: &StreamError) -> ErrorCode {
         match error {
             StreamError::Lost(_) => ErrorCode::PU03,
             // The connection between the relay node and the Machine's node failed.

@@ -26,6 +26,7 @@ fn verdict(n: usize, verdict: Verdict) -> MachineVerdict {
 fn decided(machines: &[MachineVerdict]) -> RecordedStep {
     let machines = machines.iter().copied().collect();
     RecordedStep::Decided(DecisionRecord {
+        is_hedge: false,
         at_us: 0,
         candidates: 1,
         reason: None,
