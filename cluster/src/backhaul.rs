@@ -157,7 +157,8 @@ impl Backhaul {
             quinn_runtime,
         )
         .map_err(bind_error)?;
-        let proximity = Arc::new(Peers::new(identity.number(), config.region, regions));
+        let proximity =
+            Arc::new(Peers::new(identity.number(), config.region, regions, config.answer_timeout));
         let shared = BackhaulParts {
             config,
             identity,

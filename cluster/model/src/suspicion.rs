@@ -8,6 +8,9 @@ use crate::id::NodeNumber;
 /// A peer in use is suspect after it has been silent for this time plus one round trip.
 pub const SILENCE: Duration = Duration::from_millis(750);
 
+/// An acknowledgement is overdue after a round trip and this time, or a quarter of the round trip if that is more.
+const OVERDUE_MARGIN: Duration = Duration::from_millis(10);
+
 /// After an intermediate node failed to reach a peer, no request is relayed for this time. Then a single
 /// request tries again.
 pub const RELAY_RETRY: Duration = Duration::from_millis(250);
@@ -30,6 +33,10 @@ pub trait Proximity {
     /// Whether the node's process ends, and the next one is expected in a moment. It is then suspect too.
     fn is_restarting(&self, _node: NodeNumber) -> bool {
         false
+    }
+    /// How long an acknowledgement of the node has been overdue.
+    fn overdue_for(&self, _node: NodeNumber) -> Option<Duration> {
+        None
     }
     /// Whether the node drains before a restart. It still serves, but may cut a request that begins now.
     fn is_leaving(&self, _node: NodeNumber) -> bool {
@@ -57,6 +64,8 @@ pub struct SuspicionDetector {
     /// When the oldest unanswered message was sent; 0 if there is none.
     unanswered_since: AtomicU64,
     used: AtomicU64,
+    /// When the peer last answered after it had been suspect.
+    recovered: AtomicU64,
     /// In microseconds; 0 before the first measurement.
     rtt: AtomicU64,
     estimated_rtt: AtomicU64,
@@ -78,6 +87,7 @@ impl SuspicionDetector {
             heard: AtomicU64::new(0),
             unanswered_since: AtomicU64::new(0),
             used: AtomicU64::new(0),
+            recovered: AtomicU64::new(0),
             rtt: AtomicU64::new(0),
             estimated_rtt: AtomicU64::new(estimated_rtt.as_micros() as u64),
             least_rtt: AtomicU64::new(0),
@@ -105,8 +115,13 @@ impl SuspicionDetector {
         self.least_rtt.store(rtt.as_micros() as u64, Ordering::Relaxed);
     }
 
-    /// Records that an authenticated message arrived from the peer.
+    /// Records a message by which the peer shows that it receives this node's packets, such as an acknowledgement. Other
+    /// messages also arrive over a link that is cut in one direction.
     pub fn record_message(&self, now: Instant) {
+        let since = self.unanswered_since.load(Ordering::Relaxed);
+        if self.since(since, now).is_some_and(|waited| waited > SILENCE + self.rtt()) {
+            self.recovered.store(self.stamp(now), Ordering::Relaxed);
+        }
         self.heard.store(self.stamp(now), Ordering::Relaxed);
         self.unanswered_since.store(0, Ordering::Relaxed);
         self.relay_failed_at.store(0, Ordering::Relaxed);
@@ -159,6 +174,14 @@ impl SuspicionDetector {
         self.since(self.heard.load(Ordering::Relaxed), now)
     }
 
+    /// Records the answer to a probe. One that has waited for the end of an outage says nothing about the round trip.
+    pub fn record_probe(&self, sent: Instant, now: Instant) {
+        self.record_message(now);
+        if self.stamp(sent) >= self.recovered.load(Ordering::Relaxed) {
+            self.record_rtt(now.saturating_duration_since(sent));
+        }
+    }
+
     /// Adds a measurement of the round-trip time.
     pub fn record_rtt(&self, rtt: Duration) {
         let slot = self.next_sample.fetch_add(1, Ordering::Relaxed) % SAMPLES;
@@ -195,6 +218,12 @@ impl SuspicionDetector {
         let unanswered_for =
             self.since(self.unanswered_since.load(Ordering::Relaxed), now).unwrap_or_default();
         unanswered_for.min(self.heard_ago(now).unwrap_or(Duration::MAX))
+    }
+
+    /// How long an acknowledgement has been overdue. That is known long before the peer is suspect.
+    pub fn overdue_for(&self, now: Instant) -> Option<Duration> {
+        let rtt = self.rtt();
+        self.silent_for(now).checked_sub(rtt + OVERDUE_MARGIN.max(rtt / 4))
     }
 
     /// The earliest time until the peer can become suspect, or `None` if the peer is suspect already.
@@ -274,5 +303,26 @@ mod tests {
             detector.record_rtt(120 * MS);
         }
         assert_eq!(detector.rtt(), 120 * MS, "a change of the path shows after {SAMPLES} samples");
+    }
+
+    #[test]
+    fn acknowledgement_is_overdue_soon_after_a_round_trip() {
+        let (detector, start) = detector();
+        assert_eq!(detector.overdue_for(start + 900 * MS), None, "nothing was sent");
+        detector.message_sent(start + 1_000 * MS);
+        assert_eq!(detector.overdue_for(start + 1_029 * MS), None);
+        assert_eq!(detector.overdue_for(start + 1_035 * MS), Some(5 * MS));
+    }
+
+    #[test]
+    fn probes_that_waited_for_a_paused_peer_measure_nothing() {
+        let (detector, start) = detector();
+        detector.message_sent(start);
+        for probe in 0..8 {
+            detector.record_probe(start + probe * 250 * MS, start + 2_000 * MS);
+        }
+        assert_eq!(detector.rtt(), 20 * MS);
+        detector.record_probe(start + 2_000 * MS, start + 2_900 * MS);
+        assert_eq!(detector.rtt(), 900 * MS, "a link that has become slow is measured");
     }
 }

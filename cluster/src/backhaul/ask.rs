@@ -161,6 +161,23 @@ impl Backhaul {
         }
     }
 
+    /// Reads the first frame of a stream that this node has opened.
+    ///
+    /// # Errors
+    /// [`StreamError`], also when the link stalls.
+    pub async fn next_answer(&self, stream: &mut FrameStream) -> Result<Option<Frame>, StreamError> {
+        tokio::select! {
+            biased;
+            frame = stream.recv.next() => frame,
+            () = self.0.proximity.until_stalled(stream.peer) => Err(StreamError::stalled()),
+        }
+    }
+
+    /// Whether the direct link to a peer answers before `deadline`, and before it stalls.
+    pub async fn confirm_link(&self, to: NodeNumber, deadline: Instant) -> bool {
+        self.send_query(to, Open::Query(Query::Ping), deadline).await.is_ok()
+    }
+
     /// Opens a stream for a query and reads the answer.
     pub(super) async fn send_query(
         &self,
@@ -183,9 +200,10 @@ impl Backhaul {
         };
         let remaining = deadline.saturating_duration_since(clock::now());
         let mut stream = self.open_stream(to, remaining, priority, None, [Frame::Open(open)]).await?;
+        stream.send.revoke_on_drop();
         // The query is complete. Reading the answer reports any error of this call.
         let _ = stream.send.finish();
-        let answer = tokio::time::timeout_at(deadline.into(), stream.recv.next());
+        let answer = tokio::time::timeout_at(deadline.into(), self.next_answer(&mut stream));
         match answer.await.map_err(|_| AskError::Timeout(self.label(to)))?? {
             Some(Frame::Answer(Ok(bytes))) => Ok(bytes),
             Some(Frame::Answer(Err(reason))) => Err(AskError::Refused { node: self.label(to), reason }),

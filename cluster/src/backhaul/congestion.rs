@@ -6,14 +6,17 @@
 
 mod allowance;
 
+use super::peers::PeerStatus;
 use std::any::Any;
 use std::sync::Arc;
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use quinn::congestion::{Controller, ControllerFactory, Cubic, CubicConfig};
 use quinn::{AckFrequencyConfig, Connection, TransportConfig};
 use quinn_proto::RttEstimator;
+use skein_clock as clock;
 
 use self::allowance::LossAllowance;
 
@@ -54,6 +57,36 @@ pub(super) fn configure(transport: &mut TransportConfig) {
         .congestion_controller_factory(Arc::new(Factory));
 }
 
+/// Connects the congestion controller, which alone sees acknowledgements, with the probes of its connection.
+#[derive(Debug, Default)]
+pub(super) struct Liveness {
+    status: OnceLock<Arc<PeerStatus>>,
+    ignores_window: AtomicBool,
+}
+
+impl Liveness {
+    /// Reports the acknowledgements on the connection's present path to `status`.
+    pub(super) fn attach(connection: &Connection, status: &Arc<PeerStatus>) -> Arc<Self> {
+        let liveness = controller(connection).liveness;
+        liveness.status.get_or_init(|| Arc::clone(status));
+        liveness
+    }
+
+    /// Lets the next batch of packets leave although the window is full. In an outage, QUIC doubles the time between its
+    /// own probes without a limit, and would notice the end as late as the outage was long.
+    pub(super) fn allow_probe(&self) {
+        self.ignores_window.store(true, Ordering::Relaxed);
+    }
+}
+
+fn controller(connection: &Connection) -> Box<TolerantCubic> {
+    connection
+        .congestion_state()
+        .into_any()
+        .downcast()
+        .expect("invariant: all connections have this controller")
+}
+
 /// The rate at which a connection may send. Reading it takes no lock.
 #[derive(Debug, Default)]
 pub(super) struct SendRate {
@@ -63,8 +96,7 @@ pub(super) struct SendRate {
 
 impl SendRate {
     pub(super) fn of(connection: &Connection) -> Arc<Self> {
-        let controller = connection.congestion_state().into_any().downcast::<TolerantCubic>();
-        controller.expect("invariant: all connections have this controller").rate
+        controller(connection).rate
     }
 
     pub(super) fn bytes_per_second(&self) -> u64 {
@@ -103,6 +135,7 @@ impl ControllerFactory for Factory {
             allowance: LossAllowance::new(),
             backed_off_at: now,
             rate,
+            liveness: Arc::default(),
         })
     }
 }
@@ -175,6 +208,7 @@ struct TolerantCubic {
     allowance: LossAllowance,
     backed_off_at: Instant,
     rate: Arc<SendRate>,
+    liveness: Arc<Liveness>,
 }
 
 impl TolerantCubic {
@@ -196,7 +230,7 @@ impl TolerantCubic {
         self.in_flight = self.round.most_in_flight;
         self.last_rate = self.round.delivered as f64 / (now - self.round.began).as_secs_f64();
         self.best_rate = self.best_rate.max(self.last_rate);
-        self.round = Round::new(now, self.window());
+        self.round = Round::new(now, self.cubic.window());
         if self.is_hardly_used() {
             self.base_rtt = self.recent.get();
             self.idle_rtt = self.base_rtt;
@@ -208,7 +242,7 @@ impl TolerantCubic {
             self.route_rtt = self.base_rtt;
             // The base may be of a packet that took the old route in one direction. The rest would look like a queue.
             self.base_rtt = self.recent.get();
-            self.cubic = slow_start(self.window(), now, self.mtu);
+            self.cubic = slow_start(self.cubic.window(), now, self.mtu);
         }
     }
 
@@ -218,11 +252,11 @@ impl TolerantCubic {
     }
 
     fn may_grow(&self) -> bool {
-        self.window() < (self.in_flight * 8).min(PACING_WINDOW).max(self.in_flight * 3)
+        self.cubic.window() < (self.in_flight * 8).min(PACING_WINDOW).max(self.in_flight * 3)
     }
 
     fn is_hardly_used(&self) -> bool {
-        self.in_flight < self.window() / 4
+        self.in_flight < self.cubic.window() / 4
     }
 
     fn back_off(&mut self, now: Instant, is_persistent: bool) {
@@ -235,11 +269,15 @@ impl TolerantCubic {
         self.backed_off_at = now;
         self.base_rtt = self.recent.get();
         self.allowance.renew();
-        self.round.first_window = self.window();
+        self.round.first_window = self.cubic.window();
     }
 }
 
 impl Controller for TolerantCubic {
+    fn on_sent(&mut self, _: Instant, _: u64, _: u64) {
+        self.liveness.ignores_window.store(false, Ordering::Relaxed);
+    }
+
     fn on_ack(&mut self, now: Instant, sent: Instant, bytes: u64, _: bool, rtt: &RttEstimator) {
         self.recent.record(now, now - sent);
         self.base_rtt = self.base_rtt.min(now - sent);
@@ -250,17 +288,21 @@ impl Controller for TolerantCubic {
         self.acknowledged += bytes;
         if sent > self.round.began {
             self.end_round(now);
-            self.rate.set(self.window(), rtt.get(), !self.is_hardly_used());
+            self.rate.set(self.cubic.window(), rtt.get(), !self.is_hardly_used());
         }
         self.cubic.on_ack(now, sent, bytes, !self.may_grow(), rtt);
     }
 
     fn on_end_acks(&mut self, now: Instant, in_flight: u64, _: bool, _: Option<u64>) {
+        if let Some(status) = self.liveness.status.get() {
+            status.detector.record_message(clock::now());
+        }
+
         let in_flight = in_flight + std::mem::take(&mut self.acknowledged);
         self.round.most_in_flight = self.round.most_in_flight.max(in_flight);
         self.in_flight = self.in_flight.max(in_flight);
         // A window that doubles in each round would overrun the queue long before the first loss is known.
-        let grows_quickly = self.window() > self.round.first_window / 8 * 9;
+        let grows_quickly = self.cubic.window() > self.round.first_window / 8 * 9;
         if (grows_quickly || self.should_yield()) && self.has_settled(now) && self.has_queue() {
             self.back_off(now, false);
         }
@@ -286,7 +328,11 @@ impl Controller for TolerantCubic {
     }
 
     fn window(&self) -> u64 {
-        self.cubic.window()
+        if self.liveness.ignores_window.load(Ordering::Relaxed) {
+            u32::MAX.into()
+        } else {
+            self.cubic.window()
+        }
     }
 
     fn clone_box(&self) -> Box<dyn Controller> {

@@ -10,7 +10,7 @@ use skein_model::NodeNumber;
 use skein_model::wire::{CREDITS_ALPN, ZSTD_ALPN};
 use tokio::sync::Semaphore;
 
-use super::congestion::SendRate;
+use super::congestion::{Liveness, SendRate};
 use super::datagram::Datagram;
 use super::peers::PeerStatus;
 use super::share::Share;
@@ -125,7 +125,7 @@ impl Probes {
         if recently_used || !self.sent.is_empty() || is_measuring {
             return Some(last + busy);
         }
-        // Any packet from the peer, also a probe, proves that the peer is alive, so usually only
+        // The peer acknowledges the answer to its probe, which proves that it is alive, so usually only
         // one end of an idle connection probes. This end still probes now and then, because only an
         // answer measures the round trip.
         let last_heard = status.detector.heard_ago(now).map_or(last, |ago| now - ago);
@@ -140,7 +140,13 @@ impl Probes {
         Some(due.min(silent_since.max(last) + busy))
     }
 
-    pub(super) fn send(&mut self, conn: &Conn, status: &PeerStatus, now: Instant) {
+    pub(super) fn send(&mut self, conn: &Conn, status: &Arc<PeerStatus>, now: Instant) {
+        // A connection gets a new controller when the peer's address changes.
+        let liveness = Liveness::attach(&conn.connection, status);
+        if status.detector.is_suspect(now) {
+            liveness.allow_probe();
+        }
+
         self.last = Some(now);
         self.sent.push_back((self.next_number, now));
         if self.sent.len() > MAX_PENDING_PROBES {
@@ -159,7 +165,7 @@ impl Probes {
             && let Some((_, sent_at)) = self.sent.drain(..=index).next_back()
             && (self.measures_when_unused || status.detector.used_ago(now).is_some())
         {
-            status.detector.record_rtt(now.saturating_duration_since(sent_at));
+            status.detector.record_probe(sent_at, now);
         }
     }
 }

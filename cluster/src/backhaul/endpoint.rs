@@ -113,7 +113,7 @@ fn transport(config: &BackhaulConfig, stream_window: u32, is_loopback: bool) -> 
     mtu_discovery.upper_bound(max_packet);
     // Probes detect a dead connection earlier while it is in use. In a large cluster, idle
     // connections are probed rarely.
-    let idle = (config.probe_idle * 3).max(config.idle_timeout * 3).try_into().ok();
+    let idle = (config.probe_idle * 3).max(config.silence_timeout).try_into().ok();
     transport
         .max_concurrent_bidi_streams(initial_streams(config).into())
         .max_concurrent_uni_streams(MESSAGE_STREAMS.into())

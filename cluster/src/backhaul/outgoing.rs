@@ -24,6 +24,8 @@ pub(super) const CANCELLED: VarInt = VarInt::from_u32(0x10);
 pub(super) struct Outgoing {
     stream: SendStream,
     reset_on_drop: Option<VarInt>,
+    /// Whether the owner keeps this value after the end of the stream, to reset it if that is never delivered.
+    pub(super) is_revocable: bool,
     window: SendWindow,
     priority: Priority,
     /// The app of a request.
@@ -37,6 +39,7 @@ impl Outgoing {
         Self {
             stream,
             reset_on_drop: Some(CANCELLED),
+            is_revocable: false,
             window: SendWindow::default(),
             priority: Priority::Small,
             app: None,
@@ -112,6 +115,13 @@ impl Outgoing {
     /// Waits until the peer stops reading, with its code, or has received all of a finished stream.
     pub(super) async fn stopped(&self) -> Result<Option<VarInt>, StoppedError> {
         self.stream.stopped().await
+    }
+
+    pub(super) fn finish_revocably(&mut self) -> Result<(), ClosedStream> {
+        if self.priority == Priority::Bulk {
+            self.enter_backlog();
+        }
+        self.stream.finish()
     }
 
     pub(super) fn finish(mut self) -> Result<(), ClosedStream> {

@@ -92,10 +92,10 @@ impl Peer {
             return;
         }
         match (is_dead, self.is_connected()) {
-            // Probes end the connection now. Otherwise it would fail after the peer's return.
+            // Probes find out what has become of the connection. Otherwise it would fail after the peer's return.
             (true, true) => {
                 self.status.detector.message_sent(clock::now());
-                self.status.in_use.notify_one();
+                self.status.record_use(clock::now());
             }
             (false, false) => self.status.detector.stop_waiting(),
             (true, false) | (false, true) => {}
@@ -131,7 +131,14 @@ impl Peer {
     /// this is the first record of the peer.
     pub(super) fn register(&self, record: PeerRecord) -> bool {
         let key_hash = record.key_hash;
-        let is_first = self.record.swap(Some(Arc::new(record))).is_none();
+        let address = record.addr;
+        let before = self.record.swap(Some(Arc::new(record)));
+        let is_first = before.is_none();
+        if before.is_some_and(|before| before.addr != address) && self.status.is_stalled(clock::now()) {
+            for conn in self.conns() {
+                conn.connection.close(REPLACED, b"the peer has moved");
+            }
+        }
         self.close_where(NOT_A_MEMBER, |conn| conn.key_hash != key_hash);
         is_first
     }

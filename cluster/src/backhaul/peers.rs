@@ -30,6 +30,7 @@ pub struct Peers {
     local: NodeNumber,
     region: RegionCode,
     regions: Arc<Regions>,
+    answer_timeout: Duration,
     statuses: ArcSwap<OrdMap<NodeNumber, Arc<PeerStatus>>>,
     assumes_distances: AtomicBool,
 }
@@ -42,9 +43,9 @@ pub struct PeerReport {
     pub rtt: Duration,
     /// Whether the round trip time was measured.
     pub measured: bool,
-    /// The time since the last packet from the peer; `None` if none ever arrived.
+    /// The time since the last acknowledgement from the peer; `None` if none ever arrived.
     pub heard_ago: Option<Duration>,
-    /// Whether there is a connection.
+    /// Whether there is a connection that is not stalled.
     pub connected: bool,
     /// Whether the peer is suspected to be dead or unreachable.
     pub suspect: bool,
@@ -53,11 +54,17 @@ pub struct PeerReport {
 }
 
 impl Peers {
-    pub(super) fn new(local: NodeNumber, region: RegionCode, regions: Arc<Regions>) -> Self {
+    pub(super) fn new(
+        local: NodeNumber,
+        region: RegionCode,
+        regions: Arc<Regions>,
+        answer_timeout: Duration,
+    ) -> Self {
         Self {
             local,
             region,
             regions,
+            answer_timeout,
             statuses: ArcSwap::default(),
             assumes_distances: AtomicBool::new(false),
         }
@@ -74,7 +81,7 @@ impl Peers {
     pub(super) fn get_or_insert(&self, node: NodeNumber, region: Option<RegionCode>) -> Arc<PeerStatus> {
         let known = self.statuses.load().get(&node).cloned();
         let status = known.unwrap_or_else(|| {
-            let fresh = Arc::new(PeerStatus::new(UNKNOWN_RTT));
+            let fresh = Arc::new(PeerStatus::new(UNKNOWN_RTT, self.answer_timeout));
             self.statuses.rcu(|all| {
                 let mut all = OrdMap::clone(all);
                 all.entry(node).or_insert_with(|| Arc::clone(&fresh));
@@ -156,6 +163,27 @@ impl Peers {
         self.statuses.load().get(&node)?.detector.suspect_in(clock::now())
     }
 
+    /// Waits until the link to `node` has been silent for so long that a stream without an answer has to fail.
+    pub async fn until_stalled(&self, node: NodeNumber) {
+        loop {
+            let silence =
+                self.statuses.load().get(&node).map(|status| status.detector.silent_for(clock::now()));
+            match self.answer_timeout.saturating_sub(silence.unwrap_or_default()) {
+                Duration::ZERO => return,
+                left => tokio::time::sleep(left).await,
+            }
+        }
+    }
+
+    /// Whether `node` has acknowledged a packet within `time`, and no acknowledgement is overdue.
+    pub fn has_answered_within(&self, node: NodeNumber, time: Duration) -> bool {
+        let now = clock::now();
+        self.statuses.load().get(&node).is_some_and(|status| {
+            status.detector.heard_ago(now).is_some_and(|ago| ago < time)
+                && status.detector.overdue_for(now).is_none()
+        })
+    }
+
     /// Waits until `node` is suspect, so that a caller can try another path. Never returns for an
     /// unknown node.
     pub async fn until_suspect(&self, node: NodeNumber) {
@@ -192,6 +220,10 @@ impl Proximity for Peers {
         self.statuses.load().get(&node).is_some_and(|status| status.is_restarting())
     }
 
+    fn overdue_for(&self, node: NodeNumber) -> Option<Duration> {
+        self.statuses.load().get(&node)?.detector.overdue_for(clock::now())
+    }
+
     fn is_leaving(&self, node: NodeNumber) -> bool {
         node != self.local
             && self.statuses.load().get(&node).is_some_and(|status| is_before(&status.leaving_until_ms))
@@ -211,6 +243,7 @@ fn is_before(until_ms: &AtomicU64) -> bool {
 #[derive(Debug)]
 pub(super) struct PeerStatus {
     pub(super) detector: SuspicionDetector,
+    answer_timeout: Duration,
     pub(super) connections: AtomicU32,
     pub(super) refused_requests: AtomicU64,
     /// Until this monotonic time in milliseconds, the peer counts as reached through another node.
@@ -224,9 +257,10 @@ pub(super) struct PeerStatus {
 }
 
 impl PeerStatus {
-    fn new(estimated_rtt: Duration) -> Self {
+    fn new(estimated_rtt: Duration, answer_timeout: Duration) -> Self {
         Self {
             detector: SuspicionDetector::new(clock::now(), estimated_rtt),
+            answer_timeout,
             connections: AtomicU32::new(0),
             refused_requests: AtomicU64::new(0),
             detour_until_ms: AtomicU64::new(0),
@@ -238,6 +272,11 @@ impl PeerStatus {
 
     fn is_restarting(&self) -> bool {
         is_before(&self.restart_until_ms)
+    }
+
+    /// Whether the connection, if there is one, is kept only for its established streams.
+    pub(super) fn is_stalled(&self, now: Instant) -> bool {
+        self.detector.silent_for(now) >= self.answer_timeout
     }
 
     /// Records that the peer is in use, so that it is probed more often for a while.
@@ -253,7 +292,7 @@ impl PeerStatus {
             rtt: self.detector.rtt(),
             measured: self.detector.is_measured(),
             heard_ago: self.detector.heard_ago(now),
-            connected: self.connections.load(Ordering::Relaxed) > 0,
+            connected: self.connections.load(Ordering::Relaxed) > 0 && !self.is_stalled(now),
             suspect: self.detector.is_suspect(now),
             refused_requests: self.refused_requests.load(Ordering::Relaxed),
         }
@@ -269,7 +308,7 @@ mod tests {
         let regions = Arc::new(Regions::default());
         let iad: RegionCode = "iad".parse().unwrap();
         let nrt: RegionCode = "nrt".parse().unwrap();
-        let peers = Peers::new(NodeNumber(1), iad, Arc::clone(&regions));
+        let peers = Peers::new(NodeNumber(1), iad, Arc::clone(&regions), Duration::from_secs(4));
         peers.get_or_insert(NodeNumber(2), Some(nrt));
         assert_eq!(peers.rtt(NodeNumber(2)).as_millis(), regions.simulated_rtt(iad, nrt).as_millis());
         assert_eq!(peers.rtt(NodeNumber(1)), Duration::ZERO);

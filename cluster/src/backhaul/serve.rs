@@ -182,7 +182,7 @@ pub(super) async fn serve_connection(
         let changed = peer.changed.notified();
         let is_current = peer.is_current(conn);
         let due = probes.next_due(conn, is_current, status, intervals, now);
-        if due.is_some() && status.detector.silent_for(now) > shared.config.idle_timeout {
+        if due.is_some() && status.detector.silent_for(now) > shared.config.silence_timeout {
             connection.close(PEER_TIMED_OUT, b"no answer");
             return ConnectionError::TimedOut;
         }
@@ -233,7 +233,6 @@ pub(super) async fn serve_connection(
             }
             Err(error) => return error,
         }
-        status.detector.record_message(clock::now());
         // Load first: most events are not the first one, and a store would dirty the cache line.
         if !conn.accepted.load(Ordering::Relaxed) {
             conn.accepted.store(true, Ordering::Relaxed);

@@ -54,6 +54,11 @@ pub enum StreamError {
 }
 
 impl StreamError {
+    /// The error of a stream that had no answer yet when its link stalled.
+    pub fn stalled() -> Self {
+        Self::Lost("timed out".to_owned())
+    }
+
     /// Whether the peer reset the stream because it could not read a frame. Peers of older versions do
     /// this with frames that they do not know.
     pub fn is_unknown_frame(&self) -> bool {
@@ -186,7 +191,19 @@ impl FrameSender {
     /// # Errors
     /// [`StreamError::Closed`] if the stream was already closed.
     pub fn finish(&mut self) -> Result<(), StreamError> {
-        self.0.take().ok_or(StreamError::Closed)?.finish().map_err(|_| StreamError::Closed)
+        let finished = match &mut self.0 {
+            Some(outgoing) if outgoing.is_revocable => outgoing.finish_revocably(),
+            Some(_) | None => self.0.take().ok_or(StreamError::Closed)?.finish(),
+        };
+        finished.map_err(|_| StreamError::Closed)
+    }
+
+    /// Makes dropping this sender discard undelivered frames even after [`Self::finish`]. A link outlasts an outage, and
+    /// would otherwise deliver a request long after it was given up.
+    pub fn revoke_on_drop(&mut self) {
+        if let Some(outgoing) = &mut self.0 {
+            outgoing.is_revocable = true;
+        }
     }
 
     /// Resets the stream: undelivered data is dropped, and the peer gets [`StreamError::Reset`].
@@ -201,7 +218,7 @@ impl FrameSender {
     }
 
     /// Waits until the peer stops reading the stream or the connection is lost. Returns at once if
-    /// this side has closed the stream.
+    /// this side has closed the stream, but after [`Self::revoke_on_drop`] only when the peer has all of it.
     pub async fn stopped(&mut self) -> StreamError {
         let Some(stream) = &self.0 else { return StreamError::Closed };
         match stream.stopped().await {
@@ -264,11 +281,8 @@ struct Reads {
 
 impl Reads {
     fn record(&mut self, stream: &RecvStream, length: usize) {
-        let now = clock::now();
-        let detector = &self.status.detector;
-        detector.record_message(now);
         if let Some(credits) = &self.in_flight.streams.credits {
-            self.window.record(length, stream.id(), credits, (now, detector.rtt()));
+            self.window.record(length, stream.id(), credits, (clock::now(), self.status.detector.rtt()));
         }
     }
 }

@@ -86,9 +86,11 @@ pub struct BackhaulConfig {
     pub region: RegionCode,
     /// The timeout of a dial. Default 3 s.
     pub dial_timeout: Duration,
-    /// A connection is closed if its peer has not answered and has sent nothing for this time.
-    /// Default 4 s.
-    pub idle_timeout: Duration,
+    /// After this time without an acknowledgement, a link is *stalled*: it takes no new streams, and those that have no
+    /// answer yet fail. Default 4 s.
+    pub answer_timeout: Duration,
+    /// After this time without an acknowledgement, a connection is closed with its established streams. Default 60 s.
+    pub silence_timeout: Duration,
     /// The interval between probes of a peer that is in use or owes an answer. Default 250 ms.
     pub probe_busy: Duration,
     /// The longest interval between probes of an idle peer. With few peers the interval is shorter, and
@@ -116,7 +118,8 @@ impl BackhaulConfig {
             bind,
             region,
             dial_timeout: Duration::from_secs(3),
-            idle_timeout: Duration::from_secs(4),
+            answer_timeout: Duration::from_secs(4),
+            silence_timeout: Duration::from_secs(60),
             probe_busy: Duration::from_millis(250),
             probe_idle: Duration::from_secs(15),
             streams: 65_536,

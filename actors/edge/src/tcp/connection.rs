@@ -247,7 +247,12 @@ async fn open_remote<'c>(
         };
         let mut load = 0;
         loop {
-            match receiver.next().await {
+            let frame = tokio::select! {
+                biased;
+                frame = receiver.next() => frame,
+                () = state.peers.until_stalled(node) => return Err(Failed::new(Failure::Unreachable)),
+            };
+            match frame {
                 Ok(Some(Frame::Admitted(admitted))) => {
                     load = admitted.load;
                     if target.via.is_some() {

@@ -223,8 +223,9 @@ impl SlowRemoteMachine {
         })
         .await;
         let other = Server::with_handler(|_| text(200, "other")).await;
-        let long_idle_timeout = |config: &mut BackhaulConfig| config.idle_timeout = Duration::from_secs(60);
-        let mut cluster = TestCluster::with_backhaul(&["iad", "lhr"], |_| {}, long_idle_timeout);
+        let long_answer_timeout =
+            |config: &mut BackhaulConfig| config.answer_timeout = Duration::from_secs(60);
+        let mut cluster = TestCluster::with_backhaul(&["iad", "lhr"], |_| {}, long_answer_timeout);
         let app = cluster.app("hello");
         cluster.machine(1, app, slow.address, HTTP);
         cluster.machine(0, app, other.address, HTTP);
@@ -418,7 +419,8 @@ async fn machine_is_ejected_after_two_client_timeouts() {
     let client_timeout = outlier::STALL + Duration::from_millis(100);
     let mut timeouts = 0;
     while timeouts < outlier::MIN_WAITING {
-        match tokio::time::timeout(client_timeout, get(edge, "/")).await {
+        // A second GET would be hedged, and not time out.
+        match tokio::time::timeout(client_timeout, send(edge, request("POST", "/", ""))).await {
             Ok(response) => assert_eq!(response.text(), "right"),
             Err(_) => timeouts += 1,
         }

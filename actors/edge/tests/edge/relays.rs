@@ -158,8 +158,8 @@ async fn request_is_relayed_only_once_and_only_to_a_reachable_node() {
 #[tokio::test]
 async fn requests_wait_for_a_slow_node_when_no_relay_reaches_it() {
     let server = Server::with_handler(|_| text(200, "hello")).await;
-    let long_idle_timeout = |config: &mut BackhaulConfig| config.idle_timeout = Duration::from_secs(60);
-    let mut cluster = TestCluster::with_backhaul(&["iad", "lhr", "nrt"], |_| {}, long_idle_timeout);
+    let long_answer_timeout = |config: &mut BackhaulConfig| config.answer_timeout = Duration::from_secs(60);
+    let mut cluster = TestCluster::with_backhaul(&["iad", "lhr", "nrt"], |_| {}, long_answer_timeout);
     let app = cluster.app("hello");
     let machine = cluster.machine(2, app, server.address, HTTP);
     cluster.publish();

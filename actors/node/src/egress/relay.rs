@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::Bytes;
-use skein_cluster::backhaul::{FrameSender, FrameStream, OpenError, raw_stream};
+use skein_cluster::backhaul::{Backhaul, FrameSender, FrameStream, OpenError, raw_stream};
 use skein_descriptors::{Holder, Share};
 use skein_model::code::ErrorCode;
 use skein_model::facts::{AddressPair, EgressPair};
@@ -38,7 +38,8 @@ impl Egress {
     ) -> io::Result<OutsideConnection> {
         let connection = Outbound { machine, transport: Transport::Tcp, to };
         let (stream, source) =
-            answered(self.backhaul.open_outbound(pair.node, connection, OPEN_TIMEOUT).await).await?;
+            answered(&self.backhaul, self.backhaul.open_outbound(pair.node, connection, OPEN_TIMEOUT).await)
+                .await?;
         let source = codec::decode(&source).map_err(io::Error::other)?;
         let (sender, receiver) = stream.split();
         Ok(OutsideConnection { source, stream: Box::new(raw_stream(sender, receiver)) })
@@ -58,7 +59,7 @@ impl Egress {
             let connection = Outbound { machine: flow.machine, transport: Transport::Udp, to: flow.to };
             (self.backhaul.open_outbound(node, connection, OPEN_TIMEOUT).await, Framing::Payloads)
         };
-        Ok(Box::new(RelayedFlow(answered(opened).await?.0, framing)))
+        Ok(Box::new(RelayedFlow(answered(&self.backhaul, opened).await?.0, framing)))
     }
 
     /// Opens a UDP flow for a Machine of the node `peer` from the Machine's pair.
@@ -120,10 +121,13 @@ impl Egress {
 }
 
 /// Waits until the other node has opened the connection or flow. Returns the stream and the content of the answer.
-async fn answered(opened: Result<FrameStream, OpenError>) -> io::Result<(FrameStream, Bytes)> {
+async fn answered(
+    backhaul: &Backhaul,
+    opened: Result<FrameStream, OpenError>,
+) -> io::Result<(FrameStream, Bytes)> {
     let unreachable = |reason: String| io::Error::new(io::ErrorKind::HostUnreachable, reason);
     let mut stream = opened.map_err(|error| unreachable(error.to_string()))?;
-    let first = stream.recv.next().await.map_err(|error| unreachable(error.to_string()))?;
+    let first = backhaul.next_answer(&mut stream).await.map_err(|error| unreachable(error.to_string()))?;
     match first {
         Some(Frame::Answer(Ok(answer))) => Ok((stream, answer)),
         Some(Frame::Refused(Refused { reason: RefuseReason::Connect(ErrorCode::PC01), .. })) => {

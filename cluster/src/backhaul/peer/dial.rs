@@ -16,6 +16,7 @@ use tokio_util::sync::CancellationToken;
 use super::{Peer, preferred};
 use crate::backhaul::close_codes::{NOT_A_MEMBER, REPLACED};
 use crate::backhaul::compression;
+use crate::backhaul::congestion::Liveness;
 use crate::backhaul::conn::Conn;
 use crate::backhaul::counters::count;
 use crate::backhaul::datagram::{Datagram, HALF_HEADER_LENGTH, HEADER_LENGTH};
@@ -40,6 +41,8 @@ const FIRST_DIAL_DELAY: Duration = Duration::from_millis(500);
 const MIN_PAUSE: Duration = Duration::from_millis(200);
 /// The longest pause before [`Peer::reconnect`] connects again.
 const MAX_PAUSE: Duration = Duration::from_secs(2);
+/// How often a stream that waits for a stalled connection checks it.
+const RECOVERY_INTERVAL: Duration = Duration::from_millis(50);
 
 impl Peer {
     /// Adds a connection whose certificate proves that the other end is this peer, and serves it
@@ -49,10 +52,12 @@ impl Peer {
         shared: &Arc<BackhaulParts>,
         conn: Arc<Conn>,
     ) {
+        let was_stalled = self.status.is_stalled(clock::now());
+        Liveness::attach(&conn.connection, &self.status);
         self.with_conns(|conns| {
             // A node dials only when it has no connection, so an older connection dialled by the
-            // same node is dead.
-            for older in conns.iter().filter(|older| older.dialled_by == conn.dialled_by) {
+            // same node is dead, and so is one that has stalled.
+            for older in conns.iter().filter(|older| was_stalled || older.dialled_by == conn.dialled_by) {
                 older.connection.close(REPLACED, b"a newer connection took its place");
             }
             conns.push(Arc::clone(&conn));
@@ -95,6 +100,10 @@ impl Peer {
             self.status.record_use(now);
         }
         self.status.detector.message_sent(now);
+        if self.status.is_stalled(now) {
+            Box::pin(self.await_recovery(shared.config.dial_timeout)).await?;
+        }
+
         let mut may_retry = true;
         loop {
             let conn = self.connect(shared).await?;
@@ -121,6 +130,21 @@ impl Peer {
                 Err(error) => return Err(StreamError::Lost(error.to_string()).into()),
             }
         }
+    }
+
+    /// Waits until a stalled connection answers or ends. A new connection would replace it, and end its streams.
+    async fn await_recovery(&self, timeout: Duration) -> Result<(), OpenError> {
+        let deadline = clock::now() + timeout;
+        while self.is_connected() && self.status.is_stalled(clock::now()) {
+            if clock::now() >= deadline {
+                return Err(OpenError::Unreachable {
+                    node: self.label(),
+                    reason: "no answer in time".into(),
+                });
+            }
+            tokio::time::sleep(RECOVERY_INTERVAL).await;
+        }
+        Ok(())
     }
 
     async fn connect(self: &Arc<Self>, shared: &Arc<BackhaulParts>) -> Result<Arc<Conn>, OpenError> {
@@ -288,6 +312,9 @@ impl Peer {
             self.dial(shared);
             return;
         };
+        if self.status.is_stalled(clock::now()) {
+            return count(&shared.counters.gossip_dropped);
+        }
         let should_compress = conn.reads_compressed_gossip && !fits(&conn, &message);
         let compressed = should_compress.then(|| compression::compress(&message)).flatten();
         let is_compressed = compressed.is_some();
@@ -318,7 +345,12 @@ impl Peer {
         };
         let now = clock::now();
         self.status.record_use(now);
-        if !conn.udp_share.take(message.len() + DATAGRAM_OVERHEAD, conn.streams.rate.bytes_per_second(), now)
+        if self.status.is_stalled(now)
+            || !conn.udp_share.take(
+                message.len() + DATAGRAM_OVERHEAD,
+                conn.streams.rate.bytes_per_second(),
+                now,
+            )
         {
             return false;
         }

@@ -101,7 +101,7 @@ async fn dead_peer_on_demand_loses_its_connection_and_is_not_suspect_after_its_r
         let identity = cluster.identity(node);
         cluster.start(identity, |config| {
             config.probe_idle = DEADLINE * 2;
-            config.idle_timeout = Duration::from_secs(1);
+            config.silence_timeout = Duration::from_secs(1);
         })
     });
     for node in [&a, &b] {
@@ -150,7 +150,7 @@ async fn query_that_is_given_up_leaves_no_suspicion() {
 async fn streams_fail_on_a_cut_link_and_the_nodes_reconnect() {
     let mut cluster = Cluster::new();
     let [one, two] = [1, 2].map(|node| cluster.identity(node));
-    let short_timeout = |config: &mut BackhaulConfig| config.idle_timeout = Duration::from_millis(700);
+    let short_timeout = |config: &mut BackhaulConfig| config.silence_timeout = Duration::from_millis(700);
     let a = cluster.start(one, short_timeout);
     let mut b = cluster.start(two, short_timeout);
     a.backhaul.set_peers(&cluster.peers);
@@ -168,6 +168,28 @@ async fn streams_fail_on_a_cut_link_and_the_nodes_reconnect() {
     a.until_connected(2).await;
     b.until_connected(1).await;
     assert_eq!(a.echo(2, "healed").await.unwrap(), "\u{1}healed");
+}
+
+#[tokio::test]
+async fn link_with_a_full_window_keeps_probing_and_delivers_after_the_outage() {
+    let (_cluster, [a, mut b]) = Cluster::start_nodes();
+    let mut stream = a.backhaul.open(number(2), preamble()).await.unwrap();
+    let (_, _, mut incoming) = b.received.requests.recv().await.unwrap();
+    let sent_packets = || a.backhaul.traffic(number(2)).unwrap().sent_packets;
+
+    a.links.set_faults(rule_for(2, cut()));
+    stream.send.send(Frame::Data(vec![7; 100_000].into())).await.unwrap();
+    a.backhaul.proximity().until_stalled(number(2)).await;
+    // By now, QUIC alone would need minutes for so many probes.
+    let before = sent_packets();
+    eventually(sent_packets, |sent| *sent > before + 12).await;
+    a.links.set_faults(BTreeMap::new());
+
+    let mut received = 0;
+    while received < 100_000 {
+        let Ok(Some(Frame::Data(data))) = incoming.recv.next().await else { panic!("the stream has ended") };
+        received += data.len();
+    }
 }
 
 #[tokio::test]
@@ -219,7 +241,7 @@ async fn restarted_peer_is_detected_before_the_idle_timeout() {
     let [one, two] = [1, 2].map(|node| cluster.identity(node));
     // With this timeout, only a stateless reset or the peer's own dial can end the old connection
     // in time.
-    let long_timeout = |config: &mut BackhaulConfig| config.idle_timeout = 10 * DEADLINE;
+    let long_timeout = |config: &mut BackhaulConfig| config.answer_timeout = 10 * DEADLINE;
     let a = cluster.start(one, long_timeout);
     let b = cluster.start(Arc::clone(&two), long_timeout);
     a.backhaul.set_peers(&cluster.peers);

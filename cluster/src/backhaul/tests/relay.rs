@@ -155,7 +155,7 @@ async fn relayed_query_is_cancelled_with_its_sender() {
 #[tokio::test]
 async fn relaying_node_gives_up_when_the_target_becomes_silent() {
     // The idle timeout is so long that no connection ends during the test.
-    let (_cluster, mut nodes) = Cluster::start_nodes_with::<3>(|config| config.idle_timeout = DEADLINE * 4);
+    let (_cluster, mut nodes) = Cluster::start_nodes_with::<3>(|config| config.answer_timeout = DEADLINE * 4);
     until_all_connected(&nodes).await;
     let relayed =
         RelayedQuery { from: number(1), to: number(2), deadline_ms: 120_000, query: Query::Version };
@@ -176,7 +176,7 @@ async fn relaying_node_gives_up_when_the_target_becomes_silent() {
 #[tokio::test]
 async fn relayed_query_without_an_answer_times_out() {
     let (_cluster, mut nodes) =
-        Cluster::start_nodes_with::<3>(|config| config.idle_timeout = Duration::from_millis(1_500));
+        Cluster::start_nodes_with::<3>(|config| config.answer_timeout = Duration::from_millis(1_500));
     until_all_connected(&nodes).await;
     cut_links(&nodes, &[(1, 2), (2, 1)]);
     eventually(|| nodes[0].report(2), |report| !report.connected).await;
@@ -188,7 +188,7 @@ async fn relayed_query_without_an_answer_times_out() {
 #[tokio::test]
 async fn query_fails_early_when_the_connection_is_lost() {
     let (_cluster, nodes) =
-        Cluster::start_nodes_with::<2>(|config| config.idle_timeout = Duration::from_millis(1_500));
+        Cluster::start_nodes_with::<2>(|config| config.answer_timeout = Duration::from_millis(1_500));
     until_all_connected(&nodes).await;
     cut_links(&nodes, &[(1, 2), (2, 1)]);
     let asking = nodes[0].backhaul.ask(number(2), explain(), DEADLINE * 4);

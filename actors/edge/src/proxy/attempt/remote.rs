@@ -64,7 +64,7 @@ impl Attempt<'_> {
                 return Outcome::Failed(failed);
             }
         };
-        let (upload, upgrade_sender) = self.send_rest(state, reader, sender);
+        let (upload, sender) = self.send_rest(state, reader, sender);
         let received = self.receive_head(&mut receiver, continue_at, abandoned, on_admitted, &span).await;
         let head = match received {
             Ok(head) => head,
@@ -81,8 +81,10 @@ impl Attempt<'_> {
             link_wait: Some(receiver.link_wait()),
             _trace: Some(span),
         };
-        let source = match upgrade_sender {
-            Some(sender) if head.status == StatusCode::SWITCHING_PROTOCOLS => {
+        let source = match sender {
+            Some(sender)
+                if self.request.upgrade.is_some() && head.status == StatusCode::SWITCHING_PROTOCOLS =>
+            {
                 match confirm_upgrade(receiver, sender).await {
                     Some(machine) => ResponseSource::Upgraded(Box::new(machine)),
                     None => return broken_attempt(ErrorCode::PU03, true),
@@ -114,14 +116,15 @@ impl Attempt<'_> {
         }
     }
 
-    /// Sends what follows the head. Returns the task that sends the body, and the sender of a request for a
-    /// protocol upgrade, whose data follows the response.
+    /// Sends what follows the head. Returns the task that sends the body, or else the sender. Dropping them
+    /// revokes what is not delivered yet. The data of a protocol upgrade follows the response.
     fn send_rest(
         &self,
         state: &ProxyState,
         reader: Option<BufferedBodyReader>,
         mut sender: FrameSender,
     ) -> (Option<AbortOnDrop>, Option<FrameSender>) {
+        sender.revoke_on_drop();
         match reader {
             Some(reader) => (Some(AbortOnDrop(state.worker.tasks().spawn(upload(reader, sender)))), None),
             None if self.request.upgrade.is_some() => (None, Some(sender)),
@@ -129,7 +132,7 @@ impl Attempt<'_> {
                 // The request is sent completely. If the stream is closed already, the next read returns the
                 // error.
                 let _gone = sender.finish();
-                (None, None)
+                (None, Some(sender))
             }
         }
     }
@@ -158,6 +161,7 @@ impl Attempt<'_> {
                         span.fail("suspect");
                         return Err(self.failure(lost(ErrorCode::PU03), true));
                     }
+                    () = self.state.peers.until_stalled(self.target.next_hop()) => Err(StreamError::stalled()),
                     () = tokio::time::sleep_until(self.answer_deadline.into()), if !admitted => {
                         span.fail("timeout");
                         return Err(lost(ErrorCode::PU03));
@@ -340,12 +344,13 @@ async fn confirm_upgrade(mut receiver: FrameReceiver, mut sender: FrameSender) -
 
 async fn upload(reader: BufferedBodyReader, mut sender: FrameSender) {
     match send_body([], reader, &mut sender).await {
-        Ok(()) => {}
+        // The sender has to live until the worker has the whole body.
+        Ok(()) => drop(sender.stopped().await),
         Err(SendBodyError::Body) => {
             let reset = Frame::Reset(Reset { code: ErrorCode::PU02, reached_app: true });
-            if sender.send(reset).await.is_ok() {
-                // An error means that the peer has closed the stream already.
-                let _closed = sender.finish();
+            // An error means that the peer has closed the stream already.
+            if sender.send(reset).await.is_ok() && sender.finish().is_ok() {
+                sender.stopped().await;
             }
         }
         // The reader of the response gets the same error and handles it.

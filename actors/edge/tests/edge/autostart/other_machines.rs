@@ -4,14 +4,15 @@ use std::time::Duration;
 
 use skein_cluster::backhaul::BackhaulConfig;
 use skein_model::NodeNumber;
-use skein_model::machine::MachineState::{Started, Starting, Stopped};
+use skein_model::machine::MachineState::{Started, Starting, Stopped, Stopping};
+use skein_model::record::Standing;
 use skein_model::suspicion::Proximity as _;
 use tokio::task::JoinSet;
 
 use super::{AutostartCluster, StartMessage, spawn_request};
 use crate::backend::{Server, get, request, send, text};
 use crate::cluster::{HTTP, eventually};
-use crate::relays::{cut_links, relayed_requests};
+use crate::relays::cut_links;
 
 /// A running Machine in another region is used when the round trip to it takes less time than a
 /// start.
@@ -91,8 +92,8 @@ async fn post_starts_a_machine_when_the_running_one_is_unreachable() {
     let far = server_answering("far").await;
     let woken = server_answering("woken").await;
     let beside = server_answering("beside").await;
-    let long_idle_timeout = |config: &mut BackhaulConfig| config.idle_timeout = Duration::from_secs(60);
-    let mut autostart = AutostartCluster::with_backhaul(&["iad", "lhr", "nrt"], |_| {}, long_idle_timeout);
+    let long_answer_timeout = |config: &mut BackhaulConfig| config.answer_timeout = Duration::from_secs(60);
+    let mut autostart = AutostartCluster::with_backhaul(&["iad", "lhr", "nrt"], |_| {}, long_answer_timeout);
     let app = autostart.cluster.app("hello");
     autostart.cluster.machine(2, app, far.address, HTTP);
     let stopped = autostart.cluster.machine(0, app, woken.address, HTTP);
@@ -113,13 +114,34 @@ async fn post_starts_a_machine_when_the_running_one_is_unreachable() {
     others.spawn(send_to_other_app());
     let suspects = |node: usize| autostart.cluster.nodes[node].backhaul.proximity().suspect(NodeNumber(3));
     eventually("both nodes suspect the third one", || suspects(0) && suspects(1)).await;
-    let before = relayed_requests(&autostart.cluster, 0);
     let mut requests = JoinSet::new();
     requests.spawn(send(edge, request("POST", "/", "once")));
-    eventually("the edge tried the relay", || relayed_requests(&autostart.cluster, 0) > before).await;
     for response in autostart.start_until_answered(requests).await {
         assert_eq!((response.status, response.text()), (200, "woken"));
     }
     assert_eq!(autostart.started(), [stopped]);
     assert!(far.requests().is_empty());
+}
+
+/// The returning Machine runs already, so it needs no `autostart`.
+#[tokio::test]
+async fn withdrawn_machine_returns_when_the_other_is_avoided() {
+    let service = r#"{"internal_port":8080,"autostart":false,"ports":[{"port":80,"handlers":["http"]}]}"#;
+    let unwell_app = Server::with_handler(|_| text(500, "")).await;
+    let withdrawn_app = Server::with_handler(|_| text(200, "")).await;
+    let mut autostart = AutostartCluster::new(&["iad"], |_| {});
+    let app = autostart.cluster.app("hello");
+    let unwell = autostart.cluster.machine(0, app, unwell_app.address, service);
+    let withdrawn = autostart.cluster.machine(0, app, withdrawn_app.address, service);
+    autostart.cluster.change(unwell, |machine| machine.standing = Standing::OnProbation);
+    autostart.cluster.change(withdrawn, |machine| machine.standing = Standing::Withdrawn);
+    autostart.set_state(withdrawn, Stopping);
+    autostart.cluster.publish();
+
+    let mut requests = spawn_request(autostart.cluster.map_shared(0, 80).await);
+    assert_eq!(autostart.machines_to_start().await, [withdrawn]);
+    autostart.cluster.change(withdrawn, |machine| machine.standing = Standing::Normal);
+    autostart.set_state(withdrawn, Started);
+    autostart.cluster.publish();
+    assert_eq!(requests.join_next().await.unwrap().unwrap().status, 200);
 }
