@@ -130,6 +130,10 @@ impl Proximity for Links {
         self.truth.fault(Site::of(node)) == Some(Fault::RestartingNode)
     }
 
+    fn overdue_for(&self, node: NodeNumber) -> Option<Duration> {
+        self.detector(Site::of(node)).overdue_for(now())
+    }
+
     fn has_relay(&self, node: NodeNumber) -> bool {
         self.detector(Site::of(node)).has_relay(now())
     }

@@ -193,7 +193,7 @@ impl<'a> Request<'a> {
         let estimate = edge.estimates.get(target.machine.record.id).expect("each Machine has an estimate");
         let sent_ms = edge.truth.now_ms();
         estimate.record_sent(target.machine.health_ms, sent_ms);
-        let mut in_flight = InFlight { edge, estimate, sent_ms, end: AttemptEnd::Abandoned };
+        let mut in_flight = InFlight { edge, estimate, sent_ms, end: target.end_if_dropped };
 
         let result = match self.case.choice.instruction() {
             _ if target.machine.node != Site::Edge.node() => self.send_remote(target, replay_until).await,
@@ -240,7 +240,7 @@ impl<'a> Request<'a> {
             }
         });
 
-        if links.is_stalled(hop) {
+        if links.is_stalled(hop) || (case.is_post && links.detector(hop).is_suspect(now())) {
             let is_dead = !edge.cluster_view.borrow().nodes[&hop.node()].alive;
             let limit = if is_dead { now() } else { now() + DIAL_TIMEOUT };
             let limit = replay_until.map_or(limit, |until| until.min(limit));

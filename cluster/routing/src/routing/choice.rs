@@ -18,6 +18,7 @@ use crate::retry::Repetition;
 use crate::{balance, queue};
 
 const RESTART_PAUSE: Duration = Duration::from_millis(20);
+const LINK_PAUSE: Duration = Duration::from_millis(2);
 const NEWS_PAUSE: Duration = Duration::from_millis(100);
 /// Enough for a refusal, for gossip, and for two attempts to fetch a configuration.
 const NEWS_ROUND_TRIPS: u32 = 6;
@@ -72,7 +73,8 @@ impl<S: EdgeResources> Routing<S> {
             && matches!(start_decision, StartDecision::Nothing | StartDecision::StartAndProceed(_));
         if let Ok(pick) = &picked
             && !matches!(start_decision, StartDecision::Wait(_))
-            && let Some(pause) = self.pause_for_restart(pick, inputs)
+            && let Some(pause) =
+                self.pause_for_restart(pick, inputs).or_else(|| self.pause_for_link(pick, inputs))
         {
             return Choice::Wait(Wait::Pause(pause));
         }
@@ -109,8 +111,9 @@ impl<S: EdgeResources> Routing<S> {
         inputs: &RoutingInputs<'_, S>,
     ) -> Option<Choice> {
         let tier = balance::tier(&pick.candidate);
-        let is_failing = tier.is_ejected || tier.is_on_probation || (tier.is_dead && tier.is_suspect);
-        if (is_failing || tier.is_leaving) && app.machines.len() > 1 && self.drop_preferred_machine(inputs) {
+        let is_failing = tier.is_ejected || tier.is_on_probation;
+        let is_absent = tier.is_leaving || (tier.is_dead && tier.is_suspect);
+        if (is_failing || is_absent) && app.machines.len() > 1 && self.drop_preferred_machine(inputs) {
             return Some(Choice::Reconsider);
         }
         (is_failing && self.replay.fallback.is_some())
@@ -123,6 +126,18 @@ impl<S: EdgeResources> Routing<S> {
             return None;
         }
         self.pause_within_deadline(RESTART_PAUSE, inputs)
+    }
+
+    /// A request that can't be repeated is not sent into a link whose acknowledgements are overdue. It waits until the link
+    /// answers or is suspect.
+    fn pause_for_link(&self, pick: &Pick<'_>, inputs: &RoutingInputs<'_, S>) -> Option<Duration> {
+        let Candidate { machine, suspect, .. } = pick.candidate;
+        if self.arrival.repetition != Repetition::Unsafe || suspect || machine.node == inputs.node {
+            return None;
+        }
+        // Most such waits end with the next packet, so the pauses begin short.
+        let overdue = inputs.proximity.overdue_for(machine.node)?;
+        self.pause_within_deadline(LINK_PAUSE.max(overdue / 8), inputs)
     }
 
     /// A release does not wait for an edge behind a slow link. While that edge sees the app's Machines change, a request

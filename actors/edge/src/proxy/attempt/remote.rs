@@ -10,8 +10,9 @@ use skein_clock as clock;
 use skein_cluster::backhaul::{FrameReceiver, FrameSender, FrameStream, OpenError, StreamError};
 use skein_model::attr;
 use skein_model::code::ErrorCode;
+use skein_model::suspicion::Proximity as _;
 use skein_model::wire::{Frame, Preamble, Protocol, RefuseReason, RequestHead, Reset, ResponseHead, Target};
-use skein_routing::retry::Failure;
+use skein_routing::retry::{Failure, Repetition};
 use skein_routing::routing::{AttemptTarget, Failed};
 
 use super::{
@@ -253,10 +254,21 @@ impl Attempt<'_> {
         // node is suspect, even without an alternative. Later attempts fail at once while it stays suspect.
         let is_dead = cluster_view.nodes.get(&node).is_some_and(|node| !node.alive);
         let timeout = || Err(OpenError::Timeout(state.backhaul.label(node)));
+        let opening = async {
+            // The routing has waited for a link that is only late. This one is its last resort, or leads to a relay.
+            let is_risky = self.request.repetition() == Repetition::Unsafe
+                && (target.via.is_some() || state.peers.suspect(node))
+                && state.peers.overdue_for(node).is_some();
+            if is_risky && !Box::pin(state.backhaul.confirm_link(node, self.answer_deadline)).await {
+                return timeout();
+            }
+            state.backhaul.open_with(node, preamble, frames).await
+        };
+
         let mut is_budget_charged = false;
         let opened = tokio::select! {
             biased;
-            opened = state.backhaul.open_with(node, preamble, frames) => opened,
+            opened = opening => opened,
             () = abandoned => {
                 is_budget_charged = true;
                 timeout()
