@@ -112,7 +112,7 @@ impl<H: Host> VolumeMover<'_, H> {
             }
         }
         let launch = Launch { config, by_operator: true, starts: false, is_cordoned: true, drain: None };
-        let created = self.run.fleet.create(machine.successor, &self.moved.to, launch).await;
+        let created = self.run.create_machine(machine.successor, &self.moved.to, &launch).await;
         created
             .map(drop)
             .map_err(RolloutError::of_step(format!("make the successor of Machine {}", machine.id)))

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use skein_api_types::machines::UNREACHABLE;
 use skein_api_types::releases::{Assignment, Condition, find};
-use skein_model::machine::{MachineConfig, MachineMount, MachineState};
+use skein_model::machine::{MachineConfig, MachineJson, MachineMount, MachineState};
 use skein_model::{MachineId, NodeName};
 use tokio::time::{Instant, sleep};
 
@@ -51,7 +51,8 @@ impl<F: Fleet> Run<F> {
             let mut volume =
                 wanted.volumes.get(&name).ok_or_else(|| RolloutError::NodeAway(wanted.node.clone()))?.clone();
             if retry(|| self.fleet.volumes()).await?.iter().all(|known| known.id != volume) {
-                let created = self.fleet.create_volume(&volume, &wanted.node, mount).await;
+                let call = || self.fleet.create_volume(&volume, &wanted.node, mount);
+                let created = if self.is_unrecorded { call().await } else { retry(call).await };
                 volume = created.map_err(RolloutError::of_step(format!(
                     "create a volume {name} for {}",
                     mount.destination
@@ -107,9 +108,7 @@ impl<F: Fleet> Run<F> {
             let starts = !self.target.stopped.contains(id);
             let launch =
                 Launch { is_cordoned: is_cordoned && starts, starts, ..self.launch(&wanted, role).await? };
-            let call = || self.fleet.create(*id, node, launch.clone());
-            // A successor often goes to a node that has just joined, and lacks the cluster store for a moment.
-            let created = if self.target.successors.is_empty() { call().await } else { retry(call).await };
+            let created = self.create_machine(*id, node, &launch).await;
             let machine =
                 created.map_err(RolloutError::of_step(format!("make a {} of group {group}", role.name())))?;
             self.note(format!(
@@ -124,6 +123,17 @@ impl<F: Fleet> Run<F> {
             Ok(())
         })
         .await
+    }
+
+    /// Repeats the call if its answer is lost. That does no harm, unless nodes of an earlier version choose the id.
+    pub(crate) async fn create_machine(
+        &self,
+        id: MachineId,
+        node: &NodeName,
+        launch: &Launch,
+    ) -> Result<MachineJson, FleetError> {
+        let call = || self.fleet.create(id, node, launch.clone());
+        if self.is_unrecorded { call().await } else { retry(call).await }
     }
 
     /// Gives a Machine its configuration. Returns `false` if that is deferred.
@@ -225,7 +235,7 @@ impl<F: Fleet> Run<F> {
     pub(crate) async fn remove(&self, machine: &Assignment, role: Role) -> Result<(), FleetError> {
         let Assignment { id, node, region, .. } = machine;
         let stopping = async {
-            self.fleet.order(*id, node, Order::Cordon).await?;
+            self.order(*id, node, Order::Cordon).await?;
             self.spread().await;
             self.stop(*id, node, Some(self.drain())).await
         };
