@@ -5,10 +5,13 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::num::{NonZeroU8, NonZeroU32};
 
 use clap::Args;
-use skein_node::anycast::{INTERFACE, PROTOCOL};
+use skein_node::anycast::{CUT_OFF_INTERFACE, INTERFACE, PROTOCOL};
 
 use crate::ctx::Ctx;
 use crate::out;
+
+/// How much longer the AS path of a node becomes that is cut off. Few paths on the internet differ by more.
+const PREPENDS: usize = 5;
 
 #[derive(Debug, Args)]
 pub(crate) struct BirdConfigArgs {
@@ -31,8 +34,17 @@ pub(crate) struct BirdConfigArgs {
 
 pub(crate) fn bird_config(args: &BirdConfigArgs, ctx: &Ctx) -> anyhow::Result<()> {
     let BirdConfigArgs { local_as, neighbor, neighbor_as, multihop, router_id } = args;
-    let router_id = router_id.map_or_else(|| format!("from -\"{INTERFACE}\", \"*\""), |ip| ip.to_string());
+    let router_id = router_id.map_or_else(
+        || format!("from -\"{INTERFACE}\", -\"{CUT_OFF_INTERFACE}\", \"*\""),
+        |ip| ip.to_string(),
+    );
     let multihop = multihop.map(|hops| format!("\n    multihop {hops};")).unwrap_or_default();
+    // Within one autonomous system, a path with its own number counts as a loop.
+    let demotion = if local_as == neighbor_as {
+        "\n    bgp_local_pref = 0;".to_owned()
+    } else {
+        format!("\n    bgp_path.prepend({local_as});").repeat(PREPENDS)
+    };
     let mut text = format!(
         "router id {router_id};
 protocol device {{}}
@@ -42,6 +54,21 @@ protocol direct {PROTOCOL} {{
     ipv4;
     ipv6;
     interface \"{INTERFACE}\";
+}}
+
+# It has this one too while it is cut off from the other nodes. Its route is then the least preferred.
+protocol direct skein_cut_off {{
+    ipv4 {{ preference 250; }};
+    ipv6 {{ preference 250; }};
+    interface \"{CUT_OFF_INTERFACE}\";
+}}
+
+filter skein_export {{
+    if proto = \"{PROTOCOL}\" then accept;
+    if proto != \"skein_cut_off\" then reject;
+    # Asks for the lowest local preference (RFC 8326).
+    bgp_community.add((65535, 0));{demotion}
+    accept;
 }}
 "
     );
@@ -61,7 +88,7 @@ protocol bgp upstream{number} {{
     error wait time 1, 30;
     {channel} {{
         import none;
-        export where proto = \"{PROTOCOL}\";
+        export filter skein_export;
         next hop self;
     }};
 }}

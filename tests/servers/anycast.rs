@@ -6,6 +6,10 @@ use crate::support::{TIMEOUT, eventually, now};
 const SETTINGS: &str = r#"addresses = { shared_v4 = "198.51.100.1", v4 = ["198.51.100.0/24"], v6 = "2001:db8:7::/64" }
 anycast = { bird_socket = "/run/bird.ctl", withdraw_ms = 2000 }"#;
 const BIRD: &str = "bird -f -c /root/bird.conf -s /run/bird.ctl";
+/// Drops the packets of the backhaul, and leaves BGP and clients alone.
+const CUT_OFF: &str = "nft 'add table inet cut
+    add chain inet cut in { type filter hook input priority 0; }; add rule inet cut in udp dport 4281 drop
+    add chain inet cut out { type filter hook output priority 0; }; add rule inet cut out udp sport 4281 drop'";
 
 pub(crate) fn deploy_shop(laptop: &Host, regions: &str) {
     laptop.write(
@@ -93,6 +97,19 @@ fn route_leads_to_the_nearest_ready_edge_and_ends_with_its_process() {
         .expect_success();
     laptop.sh("skein node undrain lhr-1").expect_success();
     expect("lhr", "the drain has ended");
+
+    lhr.sh(CUT_OFF).expect_success();
+    expect("iad", "a cut from the other nodes");
+    laptop.until("skein node list | grep 'lhr-1.*route unknown'");
+    syd.sh(CUT_OFF).expect_success();
+    expect("lhr", "all nodes were cut off");
+    for server in [lhr, syd] {
+        server.sh("nft delete table inet cut").expect_success();
+    }
+    for server in &servers {
+        server.until("! ip link show skein-cut-off");
+    }
+    laptop.until("[ $(skein node list | grep -c '  announced$') = 3 ]");
 
     lhr.sh("kill -9 $(cat /run/skein.pid)").expect_success();
     expect("iad", "kill -9");

@@ -2,6 +2,9 @@
 //!
 //! BIRD exports the prefixes of the addresses of one TUN interface. That interface ends with this process, and its
 //! addresses expire unless they are renewed, so the route outlives neither a crash nor a hang.
+//!
+//! A node that is cut off has the addresses on a second interface too, for which BIRD exports a less preferred route. The
+//! first one stays, for configurations of BIRD that know only that.
 
 use std::io;
 use std::net::IpAddr;
@@ -22,7 +25,9 @@ use crate::config::AnycastSettings;
 
 /// The interface whose addresses BIRD reads.
 pub const INTERFACE: &str = "skein-anycast";
-/// The name of that protocol in BIRD's configuration.
+/// The interface that makes the route the least preferred.
+pub const CUT_OFF_INTERFACE: &str = "skein-cut-off";
+/// The name of the protocol for [`INTERFACE`] in BIRD's configuration.
 pub const PROTOCOL: &str = "skein_anycast";
 /// How often the addresses are renewed, and BIRD is asked.
 pub(crate) const RENEW_INTERVAL: Duration = Duration::from_secs(1);
@@ -43,29 +48,44 @@ fn prefixes(settings: &AnycastSettings, facts: &Facts) -> Vec<IpNet> {
     IpNet::aggregate(&pools.chain(shared).filter(|prefix| !is_placeholder(prefix.addr())).collect())
 }
 
-/// The interface, while the node announces.
+/// The interfaces that exist.
+#[derive(Debug, Default)]
+struct Devices {
+    route: Option<OwnedFd>,
+    cut_off: Option<OwnedFd>,
+}
+
+/// The route that a node should have.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Wanted {
+    Withdrawn,
+    Announced,
+    LeastPreferred,
+}
+
+/// The interfaces, while the node announces.
 #[derive(Debug, Default)]
 pub(crate) struct Announcer {
-    device: Option<OwnedFd>,
+    devices: Devices,
     /// The last failure, which is logged once.
     failure: Option<String>,
 }
 
 impl Announcer {
     /// Announces, renews or withdraws the route.
-    pub(crate) async fn set(&mut self, is_wanted: bool, settings: &AnycastSettings, facts: &Facts) -> Route {
+    pub(crate) async fn set(&mut self, wanted: Wanted, settings: &AnycastSettings, facts: &Facts) -> Route {
         let prefixes = prefixes(settings, facts);
-        let device = self.device.take();
+        let devices = std::mem::take(&mut self.devices);
         if prefixes.is_empty() {
             return Route::NoPrefix;
         }
         // The kernel takes tens of milliseconds to remove an interface.
-        let changed = spawn_blocking(move || apply(device, is_wanted, &prefixes)).await;
+        let changed = spawn_blocking(move || apply(devices, wanted, &prefixes)).await;
         match changed.unwrap_or_else(|error| Err(error.into())) {
-            Ok(device) => {
-                self.device = device;
+            Ok(devices) => {
+                self.devices = devices;
                 self.failure = None;
-                if is_wanted { Route::Announced } else { Route::Withdrawn }
+                if wanted == Wanted::Withdrawn { Route::Withdrawn } else { Route::Announced }
             }
             Err(error) => {
                 if self.failure.replace(error.to_string()) != Some(error.to_string()) {
@@ -78,24 +98,36 @@ impl Announcer {
 }
 
 /// The local routes are never removed: clients keep arriving until all routers know of a withdrawal.
-fn apply(device: Option<OwnedFd>, is_wanted: bool, prefixes: &[IpNet]) -> io::Result<Option<OwnedFd>> {
+fn apply(devices: Devices, wanted: Wanted, prefixes: &[IpNet]) -> io::Result<Devices> {
     let netlink = Netlink::open()?;
     prefixes.iter().try_for_each(|prefix| netlink.add_local_route(prefix.network(), prefix.prefix_len()))?;
+
+    let mut kept = Devices::default();
+    if wanted == Wanted::LeastPreferred {
+        kept.cut_off = Some(renew(&netlink, devices.cut_off, CUT_OFF_INTERFACE, prefixes)?);
+    }
+    if wanted != Wanted::Withdrawn {
+        kept.route = Some(renew(&netlink, devices.route, INTERFACE, prefixes)?);
+    }
+    Ok(kept)
+}
+
+/// Renews the addresses of an interface, which is created unless `device` is it.
+fn renew(netlink: &Netlink, device: Option<OwnedFd>, name: &str, prefixes: &[IpNet]) -> io::Result<OwnedFd> {
     let device = match device {
-        _ if !is_wanted => return Ok(None),
         Some(device) => device,
         None => {
             let device = tun::open_device()?;
-            tun::make_interface(&device, INTERFACE, false)?;
+            tun::make_interface(&device, name, false)?;
             device
         }
     };
-    let index = nix::net::if_::if_nametoindex(INTERFACE)?;
+    let index = nix::net::if_::if_nametoindex(name)?;
     netlink.bring_up(index)?;
     for prefix in prefixes {
         netlink.lease_address(index, prefix.network(), prefix.prefix_len(), LEASE_SECONDS)?;
     }
-    Ok(Some(device))
+    Ok(device)
 }
 
 /// Why BIRD can't pass the route on, if it can't.

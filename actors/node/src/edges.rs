@@ -20,7 +20,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::anycast::{self, Announcer, RENEW_INTERVAL};
+use crate::anycast::{self, Announcer, RENEW_INTERVAL, Wanted};
 use crate::config::{AnycastSettings, NodeConfig};
 use crate::edge_state::EdgeState;
 use crate::readiness::Readiness;
@@ -174,11 +174,17 @@ async fn announce(
     };
     let following = async {
         loop {
-            let is_wanted =
-                edges.borrow_and_update().should_announce(node.number, began.elapsed() < NEW_TIME);
+            let known = Arc::clone(&edges.borrow_and_update());
+            let wanted = if !known.should_announce(node.number, began.elapsed() < NEW_TIME) {
+                Wanted::Withdrawn
+            } else if known.is_cut_off {
+                Wanted::LeastPreferred
+            } else {
+                Wanted::Announced
+            };
             let own = progress::step(
                 "set the anycast route",
-                announcer.set(is_wanted, settings, &node.cluster_store.state()),
+                announcer.set(wanted, settings, &node.cluster_store.state()),
             )
             .await;
             let now = bird.borrow().filter(|_| own.problem().is_none()).unwrap_or(own);

@@ -83,7 +83,8 @@ impl EdgeTracker {
         let freshest = others.map(age).min().unwrap_or(Duration::MAX);
         let settings = facts.settings();
         let has_anycast = settings.is_some_and(|settings| !is_placeholder(settings.shared_v4.into()));
-        let mut edges = Edges::default();
+        let unheard = facts.nodes().filter(|node| node.number != own && age(node.number) > SILENCE).count();
+        let mut edges = Edges { is_cut_off: unheard * 2 >= facts.nodes().count(), ..Edges::default() };
         for node in facts.nodes() {
             let number = node.number;
             let member = members.get(&node.number);

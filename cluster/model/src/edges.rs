@@ -148,6 +148,9 @@ pub struct Edges {
     pub all: Vec<KnownEdge>,
     /// The nodes that answer public queries.
     pub name_servers: Vec<NameServer>,
+    /// Whether the node that judges is in a part of the cluster with at most half of the nodes. Its anycast route is then
+    /// the least preferred. It is not withdrawn, since all other nodes may be cut off as well.
+    pub is_cut_off: bool,
 }
 
 /// Why an answer of the DNS has these edges.
@@ -165,9 +168,12 @@ pub struct EdgeAvailability {
     /// Absent if the cluster's name servers do not hand out addresses of this node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub in_dns: Option<bool>,
-    /// Absent if the node has no anycast.
+    /// Absent if the node has no anycast, or with `route_unknown`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub announced: Option<bool>,
+    /// Whether the node has anycast, and does not say what has become of its route.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub route_unknown: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unready: Option<Unready>,
     /// What is wrong with the edge or its route, in words.
@@ -179,6 +185,7 @@ impl fmt::Display for EdgeAvailability {
     /// For example `announced, not in DNS: it drains`.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let announced = self.announced.map(|yes| if yes { "announced" } else { "not announced" });
+        let announced = announced.or(self.route_unknown.then_some("route unknown"));
         let in_dns = self.in_dns.map(|yes| if yes { "in DNS" } else { "not in DNS" });
         let ways: Vec<&str> = announced.into_iter().chain(in_dns).collect();
         match &self.reason {
@@ -254,11 +261,13 @@ impl Edges {
     pub fn availability(&self, node: NodeNumber) -> Option<EdgeAvailability> {
         let KnownEdge { edge, addresses, route, .. } = self.get(node)?;
         let is_served = !addresses.is_empty() && !self.name_servers.is_empty();
-        let is_dead = edge.unready == Some(Unready::Dead);
+        // A silent node may be dead, or cut off with its route still in place.
+        let is_silent = matches!(edge.unready, Some(Unready::Dead | Unready::Unheard));
         let reason = edge.unready.map(Unready::words).or(route.and_then(Route::problem));
         let availability = EdgeAvailability {
             in_dns: is_served.then(|| self.in_dns().any(|known| known.edge.node == node)),
-            announced: route.map(|route| route == Route::Announced && !is_dead),
+            announced: if is_silent { None } else { route.map(|route| route == Route::Announced) },
+            route_unknown: is_silent && route.is_some(),
             unready: edge.unready,
             reason: reason.map(|(_, words)| words.to_owned()),
         };
@@ -284,7 +293,7 @@ mod tests {
                 route: Some(Route::Announced),
             });
         let name_servers = vec![NameServer { name: "ns".into(), addresses: Vec::new() }];
-        Edges { all: known.collect(), name_servers }
+        Edges { is_cut_off: false, all: known.collect(), name_servers }
     }
 
     fn answer_in_paris(states: [Option<Unready>; 4], is_ipv4: bool) -> Vec<u32> {
@@ -346,7 +355,7 @@ mod tests {
         let text = |node| edges.availability(NodeNumber(node)).unwrap().to_string();
         assert_eq!(
             [text(1), text(2)],
-            ["announced, in DNS", "not announced, not in DNS: it does not answer"]
+            ["announced, in DNS", "route unknown, not in DNS: it does not answer"]
         );
     }
 }

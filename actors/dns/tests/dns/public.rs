@@ -40,7 +40,7 @@ async fn server(database: Option<&Path>) -> Dns {
         addresses: vec![[192, 0, 2, number].into()],
         route: None,
     });
-    dns.set_edges(Arc::new(Edges { all: all.collect(), name_servers: Vec::new() }));
+    dns.set_edges(Arc::new(Edges { is_cut_off: false, all: all.collect(), name_servers: Vec::new() }));
     start_actor(&dns).await;
     dns
 }
