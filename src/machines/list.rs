@@ -69,8 +69,15 @@ pub(crate) async fn list_with_apps(
 
 /// Prints the errors of Machines below their table.
 pub(crate) fn print_errors(machines: &[(AppName, MachineJson)]) -> anyhow::Result<()> {
-    let problems = machines.iter().filter_map(|(_, machine)| Some((machine.id, machine.error.as_ref()?)));
-    problems.into_iter().try_for_each(|(id, error)| out::data(&format!("\nMachine {id}: {error}")))
+    for (_, MachineJson { id, error, egress_error, .. }) in machines {
+        if let Some(error) = error {
+            out::data(&format!("\nMachine {id}: {error}"))?;
+        }
+        if let Some(error) = egress_error {
+            out::data(&format!("\nMachine {id} has no reachable egress address ({error})"))?;
+        }
+    }
+    Ok(())
 }
 
 pub(crate) fn table(machines: &[(AppName, MachineJson)]) -> Table {

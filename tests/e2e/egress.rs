@@ -130,28 +130,7 @@ fn every_connection_leaves_from_an_allocated_address_while_machines_and_nodes_ch
     cluster.skein(&["machines", "restart", &machines[0], &machines[1]]).expect_success();
     cluster.skein(&["node", "drain", "iad-2"]).expect_success();
     cluster.kill("iad-3");
-    let pairs = pairs(&cluster_host, &cluster, "out");
-    let lost = pairs.iter().find(|pair| pair["node"] == "iad-3").unwrap();
-    let living: Vec<String> = cluster
-        .machines("out")
-        .iter()
-        .filter(|m| m["node"] != "iad-3")
-        .map(|m| json_string(&m["id"]))
-        .collect();
-    let users = lost["machines"].as_array().unwrap().iter().map(json_string);
-    let cut_off =
-        users.into_iter().find(|machine| living.contains(machine)).expect("a Machine of another node");
-    eventually("a Machine learns that its address is out of reach", TIMEOUT, || {
-        let events = events(&cluster, &cut_off);
-        if events.iter().any(|kind| kind == "egress_unreachable") { Ok(()) } else { Err(events) }
-    });
-    let status = cluster.skein(&["machines", "status", &cut_off]).expect_success();
-    assert!(status.contains("iad-3 does not answer"), "{status}");
     cluster.skein(&["node", "restart", "iad-3"]).expect_success();
-    eventually("the Machine learns that the address is back", TIMEOUT, || {
-        let events = events(&cluster, &cut_off);
-        if events.iter().any(|kind| kind == "egress_restored") { Ok(()) } else { Err(events) }
-    });
 
     let mut sources: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
     for (_, machine, source) in recorded(&log) {
@@ -165,6 +144,62 @@ fn every_connection_leaves_from_an_allocated_address_while_machines_and_nodes_ch
         }
     }
     assert!(sources.values().all(|sources| sources.len() == 2), "a Machine keeps its pair: {sources:?}");
+}
+
+#[test]
+fn machine_changes_to_a_reachable_pair_and_is_named_without_one() {
+    require!(root);
+    let (cluster_host, other_host) = two_hosts();
+    let directory = tempfile::tempdir().unwrap();
+    let log = directory.path().join("calls");
+    let mut recorder = command_in(&other_host, "python3");
+    let _recorder =
+        ChildGuard::start(recorder.args(["-c", RECORDER, log.to_str().unwrap()]).stderr(Stdio::null()));
+    let cluster = cluster_with_pool(&cluster_host, "iad:3", 6);
+    let skein = |args: &[&str]| cluster.skein(args).expect_success();
+    let allocate = || skein(&["ips", "allocate-egress", "-a", "out", "-r", "iad", "-y"]);
+    skein(&["apps", "create", "out"]);
+    allocate();
+    let lost = json_string(&pairs(&cluster_host, &cluster, "out")[0]["node"]);
+    start_caller(&cluster, "out");
+    start_caller(&cluster, "out");
+    let machine = cluster.machines("out").into_iter().find(|machine| machine["node"] != *lost).unwrap();
+    let id = json_string(&machine["id"]);
+    let await_event = |kind: &str| {
+        eventually(kind, TIMEOUT, || {
+            let events = events(&cluster, &id);
+            if events[0] == kind { Ok(()) } else { Err(events) }
+        });
+    };
+    let await_call = |pair: &Value| {
+        eventually("the Machine connects from another pair", TIMEOUT, || {
+            let last = recorded(&log).into_iter().rfind(|(how, caller, _)| how == "tcp4" && *caller == id);
+            if last.as_ref().is_some_and(|(.., source)| pair["v4"] == **source) { Ok(()) } else { Err(last) }
+        });
+    };
+
+    cluster.kill(&lost);
+    await_event("egress_unreachable");
+    let status = skein(&["status", "-a", "out"]);
+    assert!(status.contains(&format!("Machine {id} has no reachable egress address")), "{status}");
+    assert!(status.contains(&format!("{lost} does not answer")), "{status}");
+    skein(&["node", "restart", &lost]);
+    await_event("egress_restored");
+    assert!(!skein(&["status", "-a", "out"]).contains("no reachable egress"));
+
+    allocate();
+    allocate();
+    let allocated = pairs(&cluster_host, &cluster, "out");
+    let (own, others): (Vec<_>, Vec<_>) =
+        allocated[1..].iter().partition(|pair| pair["node"] == machine["node"]);
+    cluster.kill(&lost);
+    await_call(own[0]);
+    skein(&["ips", "release-egress", "-a", "out", &json_string(&own[0]["v4"])]);
+    await_call(others[0]);
+
+    for (_, _, source) in recorded(&log) {
+        assert!(allocated.iter().any(|pair| pair["v4"] == *source || pair["v6"] == *source), "{source}");
+    }
 }
 
 #[test]

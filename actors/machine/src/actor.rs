@@ -143,6 +143,10 @@ impl Actor for MachineActor {
                 state.add_event(kind, Source::Node, Some(details));
                 state.publish();
             }
+            Message::EgressError(error) => {
+                state.egress_error = error;
+                state.publish();
+            }
             Message::Saved(result) => state.on_saved(&myself, result),
             Message::Tick => {
                 state.feed_event(&myself, Input::Tick);

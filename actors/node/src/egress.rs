@@ -11,23 +11,27 @@ mod node_address;
 pub(super) mod reachability;
 mod relay;
 
+use std::collections::BTreeMap;
 use std::io;
-use std::net::{IpAddr, Ipv6Addr, SocketAddr, UdpSocket as StdUdpSocket};
-use std::sync::Arc;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket as StdUdpSocket};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use imbl::OrdMap;
 use skein_cluster::BoxFuture;
 use skein_cluster::backhaul::Backhaul;
 use skein_descriptors::{self as descriptors, DescriptorUse};
 use skein_entropy::Entropy;
 use skein_machine::EgressAddresses;
-use skein_model::facts::{AddressPair, Command, EgressPair};
+use skein_model::facts::{AddressPair, Command, EgressAssignment, EgressPair, FAILOVER_LEVEL, Facts};
 use skein_model::isolation::Isolation;
+use skein_model::record::MachineRecord;
 use skein_model::wire::{EgressOffer, OutboundDatagrams};
 use skein_model::{AppId, MachineId, NodeNumber, Random as _};
 use skein_splice::Stream;
 use skein_storage::cluster_store::ClusterStore;
 use skein_wireguard::UdpFlow;
+use tokio::sync::watch;
 
 use super::outside_address;
 use super::udp_flows::nat::{InnerSocket, Nat};
@@ -47,6 +51,10 @@ pub struct Egress {
     pub(super) pool: Arc<[AddressPair]>,
     pub(super) isolation: Isolation,
     pub(super) nat: Nat,
+    /// The records of this node's Machines, which start after this value is made.
+    pub(super) records: Arc<OnceLock<watch::Receiver<OrdMap<MachineId, MachineRecord>>>>,
+    /// Why connections can't leave from pairs of this region, by their IPv4 address.
+    pub(super) problems: watch::Sender<BTreeMap<Ipv4Addr, String>>,
 }
 
 impl std::fmt::Debug for Egress {
@@ -142,16 +150,41 @@ impl Egress {
     /// connection would fail.
     pub(super) async fn check_stand_in(&self, machine: MachineId) -> io::Result<Option<IpAddr>> {
         let facts = self.cluster_store.state();
-        let Some(pair) = facts.egress_of_machine(machine).filter(|pair| pair.addresses.is_simulated()) else {
+        let Some((_, pair)) = self.pair_of(Some(machine)).filter(|(_, pair)| pair.addresses.is_simulated())
+        else {
             return Ok(None);
         };
-        reachability::check(self, &facts, pair).await?;
+        reachability::check(self, &facts, &pair).await?;
         Ok(Some(pair.addresses.v4.into()))
     }
 
     fn pair_of(&self, machine: Option<MachineId>) -> Option<(MachineId, Arc<EgressPair>)> {
         let machine = machine?;
-        self.cluster_store.state().egress_of_machine(machine).map(|pair| (machine, Arc::clone(pair)))
+        let facts = self.cluster_store.state();
+        let assigned = facts.egress_of_machine(machine).map(|pair| pair.app);
+        let app = assigned.or_else(|| Some(self.records.get()?.borrow().get(&machine)?.app))?;
+        self.choose(&facts, app, machine).map(|pair| (machine, Arc::clone(pair)))
+    }
+
+    /// The pair of a Machine of this node. Connections use it before the cluster store has recorded it, so a pair of this
+    /// node needs no quorum. The node of any other pair waits for the record.
+    fn choose<'f>(&self, facts: &'f Facts, app: AppId, machine: MachineId) -> Option<&'f Arc<EgressPair>> {
+        let problems = self.problems.borrow();
+        facts.choose_egress(app, machine, self.own, |pair| !problems.contains_key(&pair.addresses.v4))
+    }
+
+    /// The command that records a Machine's pair. Nodes of earlier versions know only one that chooses by chance.
+    fn assignment(&self, facts: &Facts, machine: MachineId, pair: &EgressPair) -> Command {
+        let app = pair.app;
+        if facts.level() >= FAILOVER_LEVEL {
+            Command::UseEgress {
+                app,
+                assignment: EgressAssignment { machine, node: self.own, v4: pair.addresses.v4 },
+            }
+        } else {
+            let random = Entropy::default().next_u64() as u32;
+            Command::AssignEgress { app, node: self.own, machines: [machine].into(), random }
+        }
     }
 
     async fn connect_here(&self, pair: Option<AddressPair>, to: SocketAddr) -> io::Result<OutsideConnection> {
@@ -203,18 +236,15 @@ impl EgressAddresses for Egress {
         let this = self.clone();
         Box::pin(async move {
             let facts = this.cluster_store.state();
-            let region = facts.node(this.own).map(|node| node.region);
-            if !region.is_some_and(|region| facts.has_shared_egress(app, region)) {
+            let Some(pair) = this.choose(&facts, app, machine).filter(|pair| pair.machine.is_none()) else {
                 return Ok(());
-            }
+            };
             if this.isolation == Isolation::Portable {
                 return Err(format!(
                     "the app has static egress addresses in this region, and {PORTABLE_HAS_NO_EGRESS}"
                 ));
             }
-            let machines = [machine].into();
-            let random = Entropy::default().next_u64() as u32;
-            let command = Command::AssignEgress { app, node: this.own, machines, random };
+            let command = this.assignment(&facts, machine, pair);
             let (_, index) = this.cluster_store.propose(command).await.map_err(|error| error.to_string())?;
             let mut applied = this.cluster_store.watch();
             let caught_up = applied.wait_for(|(applied, _)| *applied >= index);
@@ -228,7 +258,7 @@ impl EgressAddresses for Egress {
     }
 
     fn public_ip(&self, machine: MachineId) -> Option<Ipv6Addr> {
-        let pair = self.cluster_store.state().egress_of_machine(machine).map(|pair| pair.addresses.v6);
+        let pair = self.pair_of(Some(machine)).map(|(_, pair)| pair.addresses.v6);
         pair.or_else(|| match node_address::source_for(ELSEWHERE.into(), |ip| self.is_reserved(ip)) {
             Ok(IpAddr::V6(source)) if !source.is_loopback() => Some(source),
             Ok(_) | Err(_) => None,

@@ -35,6 +35,7 @@ pub fn remembered_machines(facts: &Facts, app: AppId) -> Vec<(NodeNumber, Machin
             released.is_behind,
         );
         let machine = MachineJson {
+            egress_error: None,
             id: *id,
             name: released.name.clone(),
             state: MachineState::Started,

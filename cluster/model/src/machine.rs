@@ -377,6 +377,9 @@ pub struct MachineJson {
     /// Why the Machine does not run or serve as configured. Skein extension.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
+    /// Why the Machine can connect from none of its static egress addresses.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub egress_error: Option<String>,
     /// An image of the Machine's app that its node is getting now. Skein extension.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pull: Option<crate::image::PullProgress>,

@@ -101,10 +101,10 @@ pub fn machine(id: MachineId, region: &str, config: MachineConfig) -> MachineJso
         cordoned: false,
         node: format!("{region}-1").parse().ok(),
         start_ms: 0,
-        standing: Standing::Normal,
         resume_ms: 0,
         user: None,
         error: None,
+        egress_error: None,
         pull: None,
     }
 }

@@ -40,6 +40,7 @@ fn machine(id: u64, group: &str, region: &str) -> MachineJson {
     let pair = |key: &str, value: &str| (key.to_owned(), value.to_owned());
     config.metadata = BTreeMap::from([pair("fly_process_group", group), pair("fly_platform_version", "v2")]);
     MachineJson {
+        egress_error: None,
         id: MachineId::from_bits(id),
         pull: None,
         name: "quiet-river-1".into(),

@@ -47,6 +47,7 @@ pub(super) fn from_cluster_view(app: &App, machine: &MachineView, node: &NodeVie
         resume_ms: 0,
         user: None,
         error: None,
+        egress_error: None,
         pull: None,
     }
 }

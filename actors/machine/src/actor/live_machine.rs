@@ -33,6 +33,7 @@ pub(crate) struct LiveMachine {
     pub(super) run: Option<Run>,
     /// The start or resumption that is measured: it lasts until the Machine is started and healthy.
     pub(super) measured_start: Option<(StartKind, Instant)>,
+    pub(super) egress_error: Option<String>,
     /// The number of a run that waits until the hold on the Machine is lifted.
     pub(super) held_run: Option<u64>,
     pub(super) pending_events: PendingEvents,
@@ -81,6 +82,7 @@ impl LiveMachine {
             plan,
             run: None,
             measured_start: None,
+            egress_error: None,
             held_run: None,
             saver: Saver::default(),
             closers: Vec::new(),

@@ -83,6 +83,7 @@ impl LiveMachine {
             is_on_probation: self.run.as_ref().is_some_and(Run::is_on_probation),
             checks: self.run.as_ref().map(Run::check_statuses).unwrap_or_default(),
             error: self.lifecycle.error().map(str::to_owned),
+            egress_error: self.egress_error.clone(),
             has_more_rights: self.run.as_ref().is_some_and(Run::has_more_rights),
         };
         let local = (self.stored.state != MachineState::Destroyed).then(|| self.local(is_healthy));

@@ -133,10 +133,19 @@ impl Machines {
 
     /// Adds an event of the node to a Machine. A Machine that does not exist any more gets none.
     pub fn add_event(&self, id: MachineId, kind: &'static str, details: Value) {
+        self.inform(id, Message::Event(kind, details));
+    }
+
+    /// Sets why a Machine has no reachable egress pair, for the API.
+    pub fn set_egress_error(&self, id: MachineId, error: Option<String>) {
+        self.inform(id, Message::EgressError(error));
+    }
+
+    fn inform(&self, id: MachineId, message: Message) {
         let entry = self.shared.table.entry(id);
         if let Some(actor) = entry.and_then(|entry| entry.actor.load_full()) {
             // Fails if the actor has just ended, and the Machine with it.
-            drop(actor.cast(Message::Event(kind, details)));
+            drop(actor.cast(message));
         }
     }
 

@@ -53,6 +53,7 @@ impl Machines {
             healthy: true,
             checks: Vec::new(),
             error: None,
+            egress_error: None,
             has_more_rights: false,
             is_on_probation: false,
         };

@@ -121,6 +121,7 @@ mod tests {
             healthy: true,
             checks: vec![],
             error: None,
+            egress_error: None,
             has_more_rights: false,
             is_on_probation: false,
         }

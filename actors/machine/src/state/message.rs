@@ -47,6 +47,8 @@ pub(crate) enum Message {
     },
     /// Adds an event that does not change the state, with the field `request` of the event.
     Event(&'static str, Value),
+    /// Why the Machine has no reachable egress pair, or `None` once it has one.
+    EgressError(Option<String>),
     /// A write to the store has ended.
     Saved(Result<(), String>),
     /// A deadline may have passed.

@@ -131,6 +131,7 @@ pub(crate) struct MachineStatus {
     pub(crate) checks: Vec<CheckStatus>,
     /// The last error of a Machine that does not run as it should.
     pub(crate) error: Option<String>,
+    pub(crate) egress_error: Option<String>,
     /// Whether a process runs that has more rights than the organization.
     pub(crate) has_more_rights: bool,
 }
@@ -158,6 +159,7 @@ impl MachineStatus {
             resume_ms: stored.resume_ms,
             user: stored.privileged.user.clone(),
             error: self.error.clone(),
+            egress_error: self.egress_error.clone(),
             pull: None,
         }
     }
@@ -276,6 +278,7 @@ mod tests {
             healthy: true,
             checks: vec![],
             error: None,
+            egress_error: None,
             has_more_rights: false,
             is_on_probation: false,
         };

@@ -8,12 +8,11 @@ use std::time::{Duration, Instant};
 
 use imbl::OrdMap;
 use skein_clock as clock;
-use skein_entropy::Entropy;
 use skein_machine::Machines;
 use skein_model::facts::{Command, EgressPair, Facts};
 use skein_model::record::MachineRecord;
 use skein_model::sixpn::PrivateAddress;
-use skein_model::{AppId, MachineId, NodeNumber, Random as _};
+use skein_model::{MachineId, NodeNumber};
 use skein_progress as progress;
 use skein_wireguard::PacketRouter;
 use tokio_util::sync::CancellationToken;
@@ -29,8 +28,8 @@ const UNKNOWN_MACHINE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The assignments of the previous run, which are compared with the current ones.
 #[derive(Default)]
 struct Assignments {
-    /// The pair that each Machine of this node had, by the IPv4 address.
-    assigned: BTreeMap<MachineId, Ipv4Addr>,
+    /// The pairs from which each Machine of this node may have connections, by the IPv4 address.
+    assigned: BTreeMap<MachineId, BTreeSet<Ipv4Addr>>,
     /// The Machines that have a pair but are unknown to this node, and when their use of the pair ends.
     missing: BTreeMap<MachineId, Instant>,
 }
@@ -38,6 +37,8 @@ struct Assignments {
 /// Runs until cancelled.
 pub(crate) async fn run(egress: Egress, machines: Machines, router: PacketRouter, cancel: CancellationToken) {
     let mut records = machines.records();
+    egress.records.get_or_init(|| records.clone());
+    let mut problems = egress.problems.subscribe();
     let mut states = egress.cluster_store.watch();
     let mut previous = Assignments::default();
     loop {
@@ -45,8 +46,8 @@ pub(crate) async fn run(egress: Egress, machines: Machines, router: PacketRouter
         let (_, facts) = states.borrow_and_update().clone();
         let own = egress.own;
         let ended = previous.end_destroyed(&facts, &known, own, clock::now());
-        previous.end_connections(&facts, &known, own, &router);
-        let commands = take_over(&facts, &egress).chain(assign(&facts, &known, own)).chain(ended);
+        previous.end_connections(&facts, &known, &egress, &router);
+        let commands = take_over(&facts, &egress).chain(assign(&facts, &known, &egress)).chain(ended);
         let commands: Vec<Command> = commands.collect();
         let has_work = !commands.is_empty() || !previous.missing.is_empty();
         progress::pending(has_work.then_some("assign addresses"));
@@ -64,6 +65,7 @@ pub(crate) async fn run(egress: Egress, machines: Machines, router: PacketRouter
             () = cancel.cancelled() => return,
             () = tokio::time::sleep(RETRY_INTERVAL), if has_work => {}
             changed = states.changed() => if changed.is_err() { return },
+            Ok(()) = problems.changed() => {}
             changed = records.changed() => if changed.is_err() { return },
         }
     }
@@ -81,43 +83,48 @@ fn take_over<'a>(facts: &'a Facts, egress: &'a Egress) -> impl Iterator<Item = C
     abandoned.map(|pair| Command::MoveEgress { v4: pair.addresses.v4, node: egress.own })
 }
 
-/// Assigns pairs to the Machines of node `own` that have none, if their apps have pairs in the region that are not
-/// full.
-fn assign(facts: &Facts, known: &OrdMap<MachineId, MachineRecord>, own: NodeNumber) -> Vec<Command> {
-    let Some(region) = facts.node(own).map(|node| node.region) else { return Vec::new() };
-    let mut without: BTreeMap<AppId, BTreeSet<MachineId>> = BTreeMap::new();
-    if facts.egress().next().is_some() {
-        for record in known.values().filter(|record| facts.egress_of_machine(record.id).is_none()) {
-            without.entry(record.app).or_default().insert(record.id);
-        }
-    }
-    let without = without.into_iter().filter(|(app, _)| facts.has_egress_room(*app, region));
-    let random = || Entropy::default().next_u64() as u32;
-    without
-        .map(|(app, machines)| Command::AssignEgress { app, node: own, machines, random: random() })
-        .collect()
+/// Records the pairs of this node's Machines that have none, or that have changed to another.
+fn assign(facts: &Facts, known: &OrdMap<MachineId, MachineRecord>, egress: &Egress) -> Vec<Command> {
+    let command = |record: &MachineRecord| {
+        let pair = egress.choose(facts, record.app, record.id)?;
+        let is_due = facts.egress_of_machine(record.id) != Some(pair) && !facts.is_egress_full(pair);
+        is_due.then(|| egress.assignment(facts, record.id, pair))
+    };
+    known.values().filter_map(command).collect()
 }
 
 impl Assignments {
-    /// Ends the connections that left from a pair that the Machine no longer has: another app may get it.
+    /// Ends a Machine's connections if one of its pairs was released, since another app may get that, or if it has got
+    /// a pair of its own. Connections from a pair that is only unreachable may outlast the outage.
     fn end_connections(
         &mut self,
         facts: &Facts,
         known: &OrdMap<MachineId, MachineRecord>,
-        own: NodeNumber,
+        egress: &Egress,
         router: &PacketRouter,
     ) {
-        let pair = |machine| Some(facts.egress_of_machine(machine)?.addresses.v4);
-        let current = known.keys().filter_map(|machine| Some((*machine, pair(*machine)?)));
-        let before = std::mem::replace(&mut self.assigned, current.collect());
-        for (machine, v4) in before {
-            let Some(record) = known.get(&machine).filter(|_| self.assigned.get(&machine) != Some(&v4))
-            else {
-                continue;
+        let mut before = std::mem::take(&mut self.assigned);
+        for record in known.values() {
+            let mut used = before.remove(&record.id).unwrap_or_default();
+            let current = egress.choose(facts, record.app, record.id);
+            let is_allowed = |v4: &Ipv4Addr| match current {
+                Some(own) if own.machine.is_some() => own.addresses.v4 == *v4,
+                Some(_) | None => facts.egress_by_address(record.app, (*v4).into()).is_some(),
             };
-            if let Some(app) = facts.app(record.app) {
-                let address = PrivateAddress { network: app.network, node: own, number: record.number };
-                router.end_outside_connections(address);
+            if !used.iter().all(is_allowed)
+                && let Some(app) = facts.app(record.app)
+            {
+                router.end_outside_connections(PrivateAddress {
+                    network: app.network,
+                    node: egress.own,
+                    number: record.number,
+                });
+                used.clear();
+            }
+
+            used.extend(current.map(|pair| pair.addresses.v4));
+            if !used.is_empty() {
+                self.assigned.insert(record.id, used);
             }
         }
     }
@@ -160,7 +167,8 @@ mod tests {
         let [destroyed, new] = [1, 2].map(MachineId::from_bits);
         let assignment = |machine| Fact::EgressAssignment(EgressAssignment { machine, node: own, v4 });
         let facts = Facts::from_facts([destroyed, new].map(assignment));
-        let mut previous = Assignments { assigned: [(destroyed, v4)].into(), ..Assignments::default() };
+        let mut previous =
+            Assignments { assigned: [(destroyed, [v4].into())].into(), ..Assignments::default() };
         let now = clock::now();
         let mut ended_after = |delay| previous.end_destroyed(&facts, &OrdMap::new(), own, now + delay);
         let ended = |machines: &[MachineId]| {

@@ -114,6 +114,8 @@ impl Services {
             pool: config.egress_addresses.pairs().into(),
             isolation,
             nat: Nat::new(tasks.clone()),
+            records: Arc::default(),
+            problems: Default::default(),
         };
         egress.check_pool();
         let outside = OutsideConnector {

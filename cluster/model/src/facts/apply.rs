@@ -149,6 +149,7 @@ impl Facts {
             Command::ReleaseEgress { app, v4 } => self.release_egress(*app, *v4, changed),
             Command::PromoteEgress { app, v4 } => self.share_egress_pair(*app, *v4, changed),
             Command::MoveEgress { v4, node } => self.move_egress(*v4, *node, changed),
+            Command::UseEgress { app, assignment } => self.use_egress(*app, *assignment, changed),
             Command::AssignEgress { app, node, machines, random } => {
                 self.assign_egress(*app, *node, machines, *random, changed)
             }

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use ulid::Ulid;
 
 use super::fact::Fact;
+use super::types::addresses::EgressAssignment;
 use super::types::addresses::{
     Address, AddressKind, AddressPair, EgressPair, FlycastAddress, MAX_EGRESS_MACHINES, MAX_EGRESS_PAIRS,
     MAX_FLYCAST, NewPeer, Peer, Pools,
@@ -455,6 +456,11 @@ pub enum Command {
     RecordMove {
         from: VolumeId,
         to: VolumeId,
+    },
+    /// Gives a Machine this shared pair of its app, instead of any other shared one.
+    UseEgress {
+        app: AppId,
+        assignment: EgressAssignment,
     },
 }
 

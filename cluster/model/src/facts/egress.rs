@@ -2,7 +2,7 @@
 //! IPv4 and IPv6. Each pair belongs to the node on whose host the addresses are configured.
 //!
 //! The cluster store stores which pair each Machine uses, so that a Machine's pair does not change when the app gets more
-//! pairs or more Machines.
+//! pairs or more Machines. The Machine's node changes it when it can't reach that pair ([`Facts::choose_egress`]).
 //!
 //! Source: `networking/egress-ips` of `superfly/docs`.
 
@@ -13,11 +13,11 @@ use std::sync::Arc;
 use super::Facts;
 use super::command::{Outcome, Refusal};
 use super::fact::FactKey;
+use super::level::FAILOVER_LEVEL;
 use super::types::addresses::{
     AddressPair, EgressAssignment, EgressPair, MAX_EGRESS_MACHINES, MAX_EGRESS_PAIRS,
 };
 use crate::id::{AppId, MachineId, NodeNumber};
-use crate::region::RegionCode;
 
 impl Facts {
     /// All pairs, ordered by IPv4 address.
@@ -40,6 +40,41 @@ impl Facts {
         self.egress.get(&self.egress_assignments.get(&machine)?.v4)
     }
 
+    /// The pair from which a Machine on `node` should connect; `None` if its app has none for it.
+    ///
+    /// The Machine keeps a pair that is reserved for it, and a shared one while that is reachable. Otherwise it prefers a
+    /// reachable pair, then one with room, then one on its own node.
+    pub fn choose_egress(
+        &self,
+        app: AppId,
+        machine: MachineId,
+        node: NodeNumber,
+        is_reachable: impl Fn(&EgressPair) -> bool,
+    ) -> Option<&Arc<EgressPair>> {
+        let current = self.egress_of_machine(machine);
+        if current
+            .is_some_and(|pair| pair.machine.is_some() || is_reachable(pair) || self.level() < FAILOVER_LEVEL)
+        {
+            return current;
+        }
+
+        let region = self.nodes.get(&node)?.region;
+        let mut shared = Vec::from_iter(
+            self.egress_of(app).filter(|pair| pair.region == region && pair.machine.is_none()),
+        );
+        // Ids are random, so Machines spread over equally good pairs.
+        let first = (machine.bits() as usize).checked_rem(shared.len())?;
+        shared.rotate_left(first);
+        shared.into_iter().min_by_key(|pair| {
+            (!is_reachable(pair), current != Some(pair), self.is_egress_full(pair), pair.node != node)
+        })
+    }
+
+    pub fn is_egress_full(&self, pair: &EgressPair) -> bool {
+        self.egress_assignments().filter(|assignment| assignment.v4 == pair.addresses.v4).count()
+            >= MAX_EGRESS_MACHINES
+    }
+
     /// The record that assigns a pair to a Machine. [`Self::egress_of_machine`] returns the pair itself.
     pub fn egress_assignment(&self, machine: MachineId) -> Option<&EgressAssignment> {
         self.egress_assignments.get(&machine)
@@ -48,19 +83,6 @@ impl Facts {
     /// Which Machines use which pairs.
     pub fn egress_assignments(&self) -> impl Iterator<Item = &EgressAssignment> {
         self.egress_assignments.values()
-    }
-
-    pub fn has_shared_egress(&self, app: AppId, region: RegionCode) -> bool {
-        self.egress_of(app).any(|pair| pair.region == region && pair.machine.is_none())
-    }
-
-    /// Whether a shared pair of the app in this region has room for one more Machine.
-    pub fn has_egress_room(&self, app: AppId, region: RegionCode) -> bool {
-        let machine_counts = self.machines_per_egress_pair();
-        self.egress_of(app).any(|pair| {
-            let used = machine_counts.get(&pair.addresses.v4).copied().unwrap_or_default();
-            pair.region == region && pair.machine.is_none() && used < MAX_EGRESS_MACHINES
-        })
     }
 
     /// The number of Machines that use each pair, by IPv4 address.
@@ -182,6 +204,32 @@ impl Facts {
             self.put_egress_assignment(EgressAssignment { machine, node, v4 }, changed);
         }
         if is_full && changed.is_empty() { Err(Refusal::EgressFull(region)) } else { Ok(Outcome::Done) }
+    }
+
+    /// Records the shared pair that a Machine's node has chosen. A pair that is reserved for the Machine stays.
+    pub(super) fn use_egress(
+        &mut self,
+        app: AppId,
+        assignment: EgressAssignment,
+        changed: &mut BTreeSet<FactKey>,
+    ) -> Result<Outcome, Refusal> {
+        let region = self.nodes.get(&assignment.node).ok_or_else(|| Refusal::NotFound("node".into()))?.region;
+        let pair = self.egress_pair(app, assignment.v4)?;
+        if pair.region != region || pair.machine.is_some() {
+            return Err(Refusal::NotFound("address".into()));
+        }
+        if self
+            .egress_of_machine(assignment.machine)
+            .is_some_and(|used| used.machine.is_some() || **used == pair)
+        {
+            return Ok(Outcome::Done);
+        }
+        if self.is_egress_full(&pair) {
+            return Err(Refusal::EgressFull(region));
+        }
+
+        self.put_egress_assignment(assignment, changed);
+        Ok(Outcome::Done)
     }
 
     /// Removes the assignments of destroyed Machines, and releases the pairs that were reserved for these Machines.

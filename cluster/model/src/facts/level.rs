@@ -134,6 +134,7 @@ impl Command {
             | Self::RemovePool { .. }
             | Self::AddWildcard { .. } => ADDRESSES_LEVEL,
             Self::SetCollector { .. } => TELEMETRY_LEVEL,
+            Self::UseEgress { .. } => FAILOVER_LEVEL,
             Self::ReportMounts { .. } | Self::RecordMove { .. } => PLACEMENT_LEVEL,
             Self::ForgetLostVolume { .. } => DISKS_LEVEL,
             Self::BeginRollout { .. } | Self::CommitRollout { .. } | Self::CancelRollout { .. } => {

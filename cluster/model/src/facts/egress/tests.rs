@@ -155,3 +155,72 @@ fn pair_moves_only_from_a_removed_node_to_one_of_its_region() {
     cluster_store.apply(move_to(2)).unwrap();
     assert_eq!(cluster_store.state.egress().next().unwrap().node, NodeNumber(2));
 }
+
+/// A second node, with the pair 2. The first has the pair 1.
+fn with_two_nodes(level: u32) -> ClusterStore {
+    let mut store = ClusterStore::new();
+    store.apply(Command::RaiseLevel { level }).unwrap();
+    store.apply(Command::CreateJoinToken { token: testing::join_token([7; 32]) }).unwrap();
+    store.apply(testing::add_node([7; 32], "iad", [2; 32])).unwrap();
+    store.allocate(APP, &[pair(1)]).unwrap();
+    store.assign([1]).unwrap();
+    store
+        .apply(Command::AllocateEgress {
+            app: APP,
+            machine: None,
+            candidates: vec![(NodeNumber(2), pair(2))],
+        })
+        .unwrap();
+    store
+}
+
+/// The node whose pair a Machine of the second node uses while these nodes are down.
+fn chosen(store: &ClusterStore, machine: u64, down: &[u32]) -> Option<u32> {
+    let is_reachable = |pair: &EgressPair| !down.contains(&pair.node.0);
+    store
+        .state
+        .choose_egress(APP, MachineId::from_bits(machine), NodeNumber(2), is_reachable)
+        .map(|pair| pair.node.0)
+}
+
+#[test]
+fn machine_prefers_a_pair_of_its_node_and_leaves_only_an_unreachable_one() {
+    let store = with_two_nodes(FAILOVER_LEVEL);
+    assert_eq!([8, 9].map(|machine| chosen(&store, machine, &[])), [Some(2); 2]);
+    assert_eq!(chosen(&store, 8, &[2]), Some(1));
+    assert_eq!(chosen(&store, 1, &[]), Some(1));
+    assert_eq!(chosen(&store, 1, &[1]), Some(2));
+    assert_eq!(chosen(&store, 1, &[1, 2]), Some(1));
+    assert_eq!(chosen(&with_two_nodes(FAILOVER_LEVEL - 1), 1, &[1]), Some(1));
+}
+
+#[test]
+fn machine_has_the_other_pair_as_soon_as_its_own_is_released() {
+    let mut store = with_two_nodes(FAILOVER_LEVEL);
+    store.apply(Command::ReleaseEgress { app: APP, v4: pair(1).v4 }).unwrap();
+    assert_eq!(chosen(&store, 1, &[]), Some(2));
+    store.apply(Command::ReleaseEgress { app: APP, v4: pair(2).v4 }).unwrap();
+    assert_eq!(chosen(&store, 1, &[]), None);
+}
+
+#[test]
+fn machine_changes_only_to_a_shared_pair_of_its_app_with_room() {
+    let mut store = with_two_nodes(FAILOVER_LEVEL);
+    store.allocate(OTHER_APP, &[pair(3)]).unwrap();
+    let owner = Some((MachineId::from_bits(900), NODE));
+    store
+        .apply(Command::AllocateEgress { app: APP, machine: owner, candidates: vec![(NODE, pair(4))] })
+        .unwrap();
+    let mut change = |machine, to| {
+        let assignment =
+            EgressAssignment { machine: MachineId::from_bits(machine), node: NODE, v4: pair(to).v4 };
+        store.apply(Command::UseEgress { app: APP, assignment }).map(|_| store.address_of(machine))
+    };
+
+    assert!(change(1, 3).is_err() && change(1, 4).is_err());
+    assert_eq!(change(900, 2), Ok(Some(pair(4).v4)));
+    for machine in 1..=MAX_EGRESS_MACHINES as u64 {
+        assert_eq!(change(machine, 2), Ok(Some(pair(2).v4)));
+    }
+    assert!(matches!(change(100, 2), Err(Refusal::EgressFull(_))));
+}
