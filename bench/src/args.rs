@@ -57,6 +57,9 @@ pub(crate) struct Args {
     /// Serves the benchmark's app at this address
     #[arg(long, value_name = "ADDRESS", hide = true)]
     pub(crate) serve: Option<SocketAddr>,
+    /// Runs the app of the row `failover`, with its files in this directory
+    #[arg(long, hide = true)]
+    pub(crate) serve_with_faults: Option<PathBuf>,
     /// Writes all results to this file as JSON
     #[arg(long, value_name = "FILE")]
     pub(crate) json: Option<PathBuf>,

@@ -13,6 +13,7 @@ mod figure;
 mod host;
 mod http;
 mod idle_client;
+mod line;
 mod load;
 mod network;
 mod process;
@@ -20,6 +21,7 @@ mod program;
 mod report;
 mod rounds;
 mod row;
+mod servers;
 mod svg;
 mod tls;
 
@@ -60,6 +62,9 @@ async fn run(CommandLine { rows, args }: &CommandLine) -> anyhow::Result<bool> {
     if let Some(address) = args.serve {
         let _app = app::App::at(address).await?;
         std::future::pending::<()>().await;
+    }
+    if let Some(directory) = &args.serve_with_faults {
+        row::serve_with_faults(directory).await?;
     }
     let host = Host::read()?;
     println!("{host}");

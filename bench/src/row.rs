@@ -5,6 +5,7 @@ mod connections;
 mod datagrams;
 mod dns;
 mod download;
+mod failover;
 mod flycast;
 mod growth;
 mod images;
@@ -22,6 +23,7 @@ use std::pin::Pin;
 
 use anyhow::Context as _;
 
+pub(crate) use self::failover::serve_with_faults;
 use crate::Args;
 use crate::args::INSTALLED;
 use crate::report::Report;
@@ -112,6 +114,11 @@ pub(crate) const ROWS: &[Row] = &[
         measure: |args| one(download::raw(args)),
     },
     Row { name: "download", summary: "one download across 150 ms", measure: |args| one(download::far(args)) },
+    Row {
+        name: "failover",
+        summary: "failed requests while the near server has a fault",
+        measure: |args| Box::pin(async { failover::run(args) }),
+    },
     Row {
         name: "wan",
         summary: "pages and downloads across long paths with loss, beside TCP",

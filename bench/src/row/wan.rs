@@ -5,7 +5,6 @@
 //! Only shallow queues are measured one at a time: a wait for the processor ends in a burst that overflows them.
 
 mod clients;
-mod line;
 mod rig;
 
 use std::thread::ScopedJoinHandle;
@@ -15,11 +14,11 @@ use anyhow::Context as _;
 use tokio::time::sleep;
 
 use self::clients::{REQUESTS_PER_SECOND, Times, download, requests};
-use self::line::{Bottleneck, MBIT, Shape};
 use self::rig::{APP, PROXY, Proxy, Rig};
 use crate::app::{BODY, PAGE, PAGE_BYTES};
 use crate::args::{INSTALLED, PACKAGED};
 use crate::figure::Figure;
+use crate::line::{Bottleneck, MBIT, Shape};
 use crate::program::version;
 use crate::report::{Better, Report};
 use crate::{Args, process};

@@ -10,14 +10,14 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-pub(super) const MBIT: f64 = 50.0;
+pub(crate) const MBIT: f64 = 50.0;
 /// How late a reordered packet comes.
 const LATE: Duration = Duration::from_millis(5);
 const TICK: Duration = Duration::from_micros(500);
 
 /// What happens to packets beyond the rate of the path.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) enum Bottleneck {
+pub(crate) enum Bottleneck {
     #[default]
     Queue,
     ShallowQueue,
@@ -45,15 +45,15 @@ impl fmt::Display for Bottleneck {
 
 /// Loss and reordering apply to each direction.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Shape {
-    pub(super) rtt: Duration,
-    pub(super) bottleneck: Bottleneck,
-    pub(super) loss_percent: f64,
-    pub(super) reorder_percent: f64,
+pub(crate) struct Shape {
+    pub(crate) rtt: Duration,
+    pub(crate) bottleneck: Bottleneck,
+    pub(crate) loss_percent: f64,
+    pub(crate) reorder_percent: f64,
 }
 
 impl Shape {
-    pub(super) fn is_clean(self) -> bool {
+    pub(crate) fn is_clean(self) -> bool {
         self.loss_percent == 0.0 && self.reorder_percent == 0.0
     }
 }
@@ -119,10 +119,10 @@ impl Direction {
 }
 
 /// Carries packets until it is dropped.
-pub(super) struct Line(Arc<Mutex<[Direction; 2]>>);
+pub(crate) struct Line(Arc<Mutex<[Direction; 2]>>);
 
 impl Line {
-    pub(super) fn between(near: File, far: File) -> Self {
+    pub(crate) fn between(near: File, far: File) -> Self {
         let line = Self(Arc::new(Mutex::new([Instant::now(); 2].map(Direction::new))));
         let directions = Arc::downgrade(&line.0);
         std::thread::spawn(move || {
@@ -146,12 +146,12 @@ impl Line {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn set(&self, shape: Shape) {
+    pub(crate) fn set(&self, shape: Shape) {
         self.directions().iter_mut().for_each(|direction| direction.shape = shape);
     }
 
     /// The percentage of the far end's packets that were dropped since the last call.
-    pub(super) fn take_loss(&self) -> f64 {
+    pub(crate) fn take_loss(&self) -> f64 {
         let Direction { offered, dropped, .. } = &mut self.directions()[1];
         100.0 * std::mem::take(dropped) as f64 / std::mem::take(offered) as f64
     }
