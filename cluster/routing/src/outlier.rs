@@ -222,6 +222,10 @@ impl Outlier {
             && self.is_unusual(now_ms.saturating_sub(sent_ms))
     }
 
+    pub fn usual_response_time(&self) -> Duration {
+        Duration::from_millis(self.usual_ms.load(Ordering::Relaxed))
+    }
+
     /// Discards failures and ejections from before the Machine's last change of state.
     fn reset_on_new_state(&self, state_ms: u64) {
         if self.state_ms.load(Ordering::Relaxed) != state_ms {

@@ -18,6 +18,8 @@ use crate::retry::Repetition;
 use crate::{balance, queue};
 
 const RESTART_PAUSE: Duration = Duration::from_millis(20);
+/// Half of the time that a restarting node gives its last requests.
+const SLOW_RESPONSE: Duration = Duration::from_secs(1);
 const LINK_PAUSE: Duration = Duration::from_millis(2);
 const NEWS_PAUSE: Duration = Duration::from_millis(100);
 /// Enough for a refusal, for gossip, and for two attempts to fetch a configuration.
@@ -116,7 +118,12 @@ impl<S: EdgeResources> Routing<S> {
         if (is_failing || is_absent) && app.machines.len() > 1 && self.drop_preferred_machine(inputs) {
             return Some(Choice::Reconsider);
         }
-        (is_failing && self.replay.fallback.is_some())
+
+        // A fallback is a failure to many apps, and a restart only delays short requests.
+        let estimate = || inputs.estimates.get(pick.candidate.machine.record.id);
+        let may_be_cut = tier.is_leaving
+            && estimate().is_some_and(|known| known.outlier.usual_response_time() >= SLOW_RESPONSE);
+        ((is_failing || may_be_cut) && self.replay.fallback.is_some())
             .then(|| Choice::Fail(RoutingError::new(Cause::NoMachine, ErrorCode::PR01)))
     }
 
