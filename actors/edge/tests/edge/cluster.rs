@@ -21,7 +21,7 @@ use skein_model::fault::LinkRule;
 use skein_model::key::NodeRecord;
 use skein_model::load::Slots;
 use skein_model::machine::{MachineConfig, MachineState};
-use skein_model::record::MachineRecord;
+use skein_model::record::{MachineRecord, Standing};
 use skein_model::region::Regions;
 use skein_model::sampling::Sampling;
 use skein_model::wire::{JoinRefusal, JoinReply, JoinRequest, Preamble, Query};
@@ -42,6 +42,7 @@ pub struct Machine {
     pub state: MachineState,
     pub healthy: bool,
     pub cordoned: bool,
+    pub standing: Standing,
     /// Duration of the last start in milliseconds; 0 when unknown.
     pub start_ms: u32,
     slots: Arc<Slots>,
@@ -283,6 +284,7 @@ impl TestCluster {
             state: MachineState::Started,
             healthy: true,
             cordoned: false,
+            standing: Standing::Normal,
             start_ms: 0,
             slots: Arc::default(),
         };
@@ -366,6 +368,7 @@ impl TestCluster {
                         healthy: machine.healthy,
                         cordoned: machine.cordoned,
                         start_ms: machine.start_ms,
+                        standing: machine.standing,
                         config: config_hash(machine.id),
                         ..testing::record(machine.id.bits())
                     };
