@@ -73,7 +73,7 @@ run-ci-suites *words:
 test-full:
     #!/usr/bin/env bash
     failed=()
-    for task in fuzz-check sim-planted chaos-planted test-slow test-store test-scenarios test-systemd; do
+    for task in fuzz-check sim-failover sim-planted chaos-planted test-slow test-store test-scenarios test-systemd; do
         just $task || failed+=("just $task")
     done
     [ "${#failed[@]}" -eq 0 ] || { printf 'failed: %s\n' "${failed[@]}" >&2; exit 1; }
@@ -139,6 +139,10 @@ sim *args:
 # 1,000 seeds of random releases while nodes fail, fill up, leave and join.
 sim-releases *args:
     cargo run --locked --quiet -p skein-sim -- releases "$@"
+
+# Avoidable failures and detours for each choice of Machine, fault and traffic, or for the cases with these words.
+sim-failover *args:
+    cargo run --release --locked --quiet -p skein-sim -- failover "$@"
 
 # Each bug of chaos/sim/mutations, or those named, must be found by the simulator.
 sim-planted *names:

@@ -18,8 +18,8 @@ pub const MAX_DATAGRAM: usize = 1_200;
 pub const MIN_LATENCY: Micros = 50;
 /// The jitter of a link is its latency divided by this number, as in the testbed.
 const JITTER_DIVISOR: u64 = 50;
-/// A connection that receives nothing for this time is closed with all its streams: the backhaul's
-/// `idle_timeout`.
+/// A connection that receives nothing for this time is closed with all its streams. This is the backhaul's
+/// `answer_timeout`, since no simulated stream outlasts its response head.
 pub const IDLE_TIMEOUT: Micros = 4_000 * MS;
 /// The shortest time before QUIC retransmits a packet. A probe timeout is about one and a half round trips
 /// and the peer's acknowledgement delay of 25 ms (RFC 9002, section 6.2).
