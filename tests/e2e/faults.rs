@@ -328,3 +328,22 @@ fn each_injected_fault_has_an_effect_until_it_is_healed() {
     cluster.skein(&["chaos", "heal"]).expect_success();
     assert_eq!(cluster.skein_json(&["chaos", "list", "--json"])["faults"], serde_json::json!([]));
 }
+
+#[test]
+fn release_outlasts_a_lost_answer() {
+    let cluster = Cluster::up(&["--regions", "iad,lhr,nrt", "--latency", "none"]);
+    let skein = |command: &str| cluster.skein(&Vec::from_iter(command.split(' '))).expect_success();
+    // The slow disk makes the creation of the Machine last into the partition.
+    skein("chaos inject disk nrt-1 slow 1s --for 20s");
+
+    std::thread::scope(|scope| {
+        let scaling = scope.spawn(|| skein("scale count 2 -a hello --region nrt --yes"));
+        eventually("the release runs", TIMEOUT, || {
+            let releases = skein("releases -a hello");
+            if releases.contains("running") || scaling.is_finished() { Ok(()) } else { Err(releases) }
+        });
+        skein("chaos inject partition iad nrt --for 7s");
+    });
+
+    assert_eq!(cluster.machines_in("hello", "nrt").len(), 2);
+}

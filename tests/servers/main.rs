@@ -7,6 +7,7 @@
 mod support;
 
 mod anycast;
+mod failover;
 mod full_disk;
 mod geo_dns;
 mod laptop;
