@@ -48,7 +48,7 @@ pub(super) struct Peer {
     dialling: AtomicBool,
     /// Whether gossip considers the peer dead. Only set with connections on demand.
     is_dead: AtomicBool,
-    /// Notified when a connection is added or removed, and when `is_dead` changes.
+    /// Notified when a connection is added, removed or stalled, and when `is_dead` changes.
     pub(super) changed: Notify,
     queued_gossip: Mutex<VecDeque<Bytes>>,
     gossip_streams: Arc<Semaphore>,

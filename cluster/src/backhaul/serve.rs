@@ -188,6 +188,9 @@ pub(super) async fn serve_connection(
         }
         if due.is_some_and(|due| due <= now) {
             probes.send(conn, status, now);
+            if status.is_stalled(now) {
+                peer.changed.notify_waiters();
+            }
             continue;
         }
         // If no probe is due, check again after the idle interval whether probes are needed.

@@ -258,8 +258,15 @@ impl Peer {
         loop {
             self.until_needed(shared).await;
             let began = clock::now();
-            if progress::attempt("connect", self.connect(shared)).await.is_ok() {
-                self.until_disconnected().await;
+            let connecting = async {
+                // For a stalled connection, the wait takes the place of a dial.
+                self.await_recovery(shared.config.dial_timeout)
+                    .await
+                    .inspect_err(|_| count(&shared.counters.failed_dials))?;
+                self.connect(shared).await
+            };
+            if progress::attempt("connect", connecting).await.is_ok() {
+                self.until_unusable().await;
             }
             // The pause also grows for a peer that accepts connections and closes them at once.
             let duration = clock::now().saturating_duration_since(began);
@@ -289,10 +296,10 @@ impl Peer {
         }
     }
 
-    async fn until_disconnected(&self) {
+    async fn until_unusable(&self) {
         loop {
             let changed = self.changed.notified();
-            if self.current.load().is_none() {
+            if self.current.load().is_none() || self.status.is_stalled(clock::now()) {
                 return;
             }
             changed.await;
