@@ -192,7 +192,7 @@ fn machine_changes_to_a_reachable_pair_and_is_named_without_one() {
     let allocated = pairs(&cluster_host, &cluster, "out");
     let (own, others): (Vec<_>, Vec<_>) =
         allocated[1..].iter().partition(|pair| pair["node"] == machine["node"]);
-    cluster.kill(&lost);
+    skein(&["chaos", "inject", "kill", &lost]);
     await_call(own[0]);
     skein(&["ips", "release-egress", "-a", "out", &json_string(&own[0]["v4"])]);
     await_call(others[0]);

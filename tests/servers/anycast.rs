@@ -19,7 +19,7 @@ pub(crate) fn deploy_shop(laptop: &Host, regions: &str) {
     laptop.sh(&format!("cd /srv; skein deploy --regions {regions}")).expect_success();
 }
 
-/// Starts a router that prefers lhr to iad to syd, and a client behind it.
+/// Starts a router that prefers lhr to iad to syd and follows RFC 8326, and a client behind it.
 fn start_router(rig: &Rig) -> (Host, Host) {
     let router = rig.host("router", 1);
     let client = rig.host("client", 101);
@@ -29,7 +29,8 @@ fn start_router(rig: &Rig) -> (Host, Host) {
         for (number, preference) in [(10, 200), (20, 300), (30, 100)] {
             config += &format!(
                 "protocol bgp {{ local as 64500; neighbor {network}{number} as 64512; passive; error wait time 1, 1; \
-                 {channel} {{ import filter {{ bgp_local_pref = {preference}; accept; }}; export none; }}; }}\n"
+                 {channel} {{ import filter {{ bgp_local_pref = {preference}; \
+                 if (65535, 0) ~ bgp_community then bgp_local_pref = {preference} / 100; accept; }}; export none; }}; }}\n"
             );
         }
     }

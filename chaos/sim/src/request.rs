@@ -27,7 +27,7 @@ use skein_routing::queue::{MachineFilter, QueueFull, ServiceKey};
 use skein_routing::replay::Form;
 use skein_routing::replay::cache::cache_fields::CacheFields;
 use skein_routing::replay::client_selection::ClientSelection;
-use skein_routing::retry::Failure;
+use skein_routing::retry::{Failure, Repetition};
 use skein_routing::routing;
 use skein_routing::routing::{
     AttemptTarget, Cause, Client, DecisionReport, EdgeResources, Instruction, Repeatable, Routing,
@@ -330,7 +330,10 @@ impl RoutedRequest {
         };
         let routing = cluster_view.apps.get(&client.app).map(|app| {
             edge.budgets.borrow_mut().entry(client.app).or_default().record_request(ms);
-            Routing::new(app, PORT, ClientSelection::default(), 0, edge.clock.instant(now), timeouts)
+            let mut routing =
+                Routing::new(app, PORT, ClientSelection::default(), 0, edge.clock.instant(now), timeouts);
+            routing.set_repetition(if client.post { Repetition::Unsafe } else { Repetition::Concurrent });
+            routing
         });
         Self { client, routing, recorder, rng, sent: None }
     }
