@@ -44,6 +44,8 @@ struct MeasuredProxy {
 /// One round of one program on one path.
 struct Round {
     pages: Times,
+    /// These wait at the edge while acknowledgements are overdue.
+    posts: Times,
     download_mbit: f64,
     download_loss_percent: f64,
     /// Beside the download.
@@ -161,9 +163,11 @@ fn measure(proxy: &Proxy, shapes: &[Shape], args: &Args) -> anyhow::Result<Vec<V
 }
 
 async fn round(rig: &Rig, shape: Shape, time: Duration) -> anyhow::Result<Round> {
-    let pages = requests(PROXY, PAGE, PAGE_BYTES, time).await;
+    let posts = requests(PROXY, "POST", "/", BODY.len(), time).await;
+    let pages = requests(PROXY, "GET", PAGE, PAGE_BYTES, time).await;
     rig.line.take_loss();
-    let (download_mbit, small) = tokio::join!(download(PROXY, time), requests(PROXY, "/", BODY.len(), time));
+    let (download_mbit, small) =
+        tokio::join!(download(PROXY, time), requests(PROXY, "GET", "/", BODY.len(), time));
     let download_loss_percent = rig.line.take_loss();
     let mut rival_percent = f64::NAN;
     if shape.is_clean() {
@@ -176,6 +180,7 @@ async fn round(rig: &Rig, shape: Shape, time: Duration) -> anyhow::Result<Round>
     let shared_loss_percent = rig.line.take_loss();
     Ok(Round {
         pages,
+        posts,
         download_mbit: download_mbit?,
         download_loss_percent,
         small,
@@ -225,6 +230,8 @@ fn reports(shape: Shape, rounds: &[(&MeasuredProxy, &[Round])], args: &Args) -> 
         failed,
         times("pages of 30 kB, median", |round| round.pages.median_ms, if is_lossy { 1.0 } else { 1.1 }),
         times("pages of 30 kB, p99", |round| round.pages.p99_ms, 1.1),
+        times("POSTs, median", |round| round.posts.median_ms, 1.1),
+        times("POSTs, p99", |round| round.posts.p99_ms, 1.1),
         download.with_wanted_ratio(CUBIC, if is_lossy { 5.0 } else { 0.9 }),
         times("small requests beside it, median", |round| round.small.median_ms, 1.1),
     ];

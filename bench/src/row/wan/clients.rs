@@ -11,15 +11,16 @@ use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
 use crate::app::DOWNLOAD;
 use crate::figure::quantile;
+use crate::servers::HOST;
 
 pub(super) const REQUESTS_PER_SECOND: u32 = 30;
 /// A request fails after this time. One that fails counts with it.
 const PATIENCE: Duration = Duration::from_secs(5);
 
 /// Returns the connection after the head of a successful response.
-pub(super) async fn get(address: SocketAddr, path: &str) -> anyhow::Result<BufReader<TcpStream>> {
+async fn send(address: SocketAddr, method: &str, path: &str) -> anyhow::Result<BufReader<TcpStream>> {
     let mut stream = BufReader::new(TcpStream::connect(address).await?);
-    stream.write_all(format!("GET {path} HTTP/1.1\r\nhost: bench.example.net\r\n\r\n").as_bytes()).await?;
+    stream.write_all(format!("{method} {path} HTTP/1.1\r\nhost: {HOST}\r\n\r\n").as_bytes()).await?;
     let mut head = String::new();
     while stream.read_line(&mut head).await? > 2 {}
     ensure!(head.starts_with("HTTP/1.1 200"), "the response is {head:?}");
@@ -36,6 +37,7 @@ pub(super) struct Times {
 /// Sends requests at a fixed rate, for bodies of `length` bytes.
 pub(super) async fn requests(
     address: SocketAddr,
+    method: &'static str,
     path: &'static str,
     length: usize,
     time: Duration,
@@ -45,7 +47,8 @@ pub(super) async fn requests(
     let request = |number| async move {
         let due = began + time * number / count;
         sleep_until(due).await;
-        let fetch = async { anyhow::Ok(get(address, path).await?.read_exact(&mut vec![0; length]).await?) };
+        let fetch =
+            async { anyhow::Ok(send(address, method, path).await?.read_exact(&mut vec![0; length]).await?) };
         (number, matches!(timeout(PATIENCE, fetch).await, Ok(Ok(_))).then(|| due.elapsed()))
     };
     let results = (0..count).map(request).collect::<JoinSet<_>>().join_all().await;
@@ -60,7 +63,7 @@ pub(super) async fn download(address: SocketAddr, time: Duration) -> anyhow::Res
     let began = Instant::now();
     let mut bytes = 0;
     let reading = async {
-        let mut stream = get(address, DOWNLOAD).await?;
+        let mut stream = send(address, "GET", DOWNLOAD).await?;
         let mut buffer = vec![0; 256 << 10];
         loop {
             let length = stream.read(&mut buffer).await?;
