@@ -86,8 +86,10 @@ async fn replays_to_a_failing_region_are_retried_only_within_the_budget() {
         }
         let attempts = closing.connections();
         assert_eq!(source.requests().len(), if has_fallback { 2 * REQUESTS } else { REQUESTS });
+        // Machines that have answered nothing for 750 ms are avoided, and a replay then falls back without an attempt.
+        let least = if has_fallback { 1 } else { REQUESTS };
         assert!(
-            (REQUESTS..=REQUESTS * 12 / 10 + 10).contains(&attempts),
+            (least..=REQUESTS * 12 / 10 + 10).contains(&attempts),
             "{attempts} attempts of {REQUESTS}: {target}"
         );
     }
