@@ -12,7 +12,7 @@ use skein_model::cluster_view::ClusterView;
 use skein_model::code::ErrorCode;
 use skein_model::machine::{HttpOptions, MachineConfig};
 use skein_routing::replay::Form;
-use skein_routing::routing::{AttemptTarget, Routing, RoutingError, Step};
+use skein_routing::routing::{AttemptTarget, Routing, RoutingError, Step, Wait};
 
 use crate::proxy::attempt::{Attempt, MachineResponse, Outcome, ProxiedRequest, http_options};
 use crate::proxy::reply::Reply;
@@ -52,8 +52,9 @@ pub(crate) async fn route(
     let mut now = started;
     let is_head = request.method == Method::HEAD;
     routing.set_repetition(request.repetition());
+    let mut pause_span = None;
     loop {
-        let step = decide(state, &cluster_view, routing, trace, now, rng);
+        let step = decide(state, &cluster_view, routing, trace, &mut pause_span, now, rng);
         match step {
             Step::Attempt(target) => {
                 let (target, outcome) = if target.may_hedge {
@@ -118,11 +119,14 @@ pub(crate) async fn route(
 }
 
 /// Decides the next step, and records the decision in the trace.
+///
+/// A request that waits for a link or a restart decides again every few milliseconds. These pauses share `pause_span`.
 pub(crate) fn decide(
     state: &ProxyState,
     cluster_view: &ClusterView,
     routing: &mut Routing<ProxyState>,
     trace: &Trace,
+    pause_span: &mut Option<Trace>,
     now: Instant,
     rng: &mut Entropy,
 ) -> Step {
@@ -130,11 +134,28 @@ pub(crate) fn decide(
     if !trace.is_sampled() {
         return step;
     }
-    let code = match &step {
+
+    let is_pause = matches!(step, Step::Wait(Wait::Pause(_)));
+    match (is_pause, &pause_span) {
+        (true, Some(_)) => {}
+        (true, None) => {
+            record_decision(cluster_view, routing, trace, &step);
+            *pause_span = Some(trace.pause());
+        }
+        (false, _) => {
+            *pause_span = None;
+            record_decision(cluster_view, routing, trace, &step);
+        }
+    }
+    step
+}
+
+fn record_decision(cluster_view: &ClusterView, routing: &Routing<ProxyState>, trace: &Trace, step: &Step) {
+    let code = match step {
         Step::Attempt(_) => None,
         Step::Fail(error) => Some(error.code),
         Step::Wait(_) => routing.steps().last_decision().and_then(|decided| decided.code),
-        Step::ReadBody => return step,
+        Step::ReadBody => return,
     };
     let span = trace.route();
     span.set(attr::CLUSTER_VIEW_VERSION, || i64::try_from(cluster_view.version).unwrap_or(i64::MAX));
@@ -150,9 +171,9 @@ pub(crate) fn decide(
         if matches!(step, Step::Fail(_)) {
             span.fail(code.as_str());
         }
-        return step;
+        return;
     }
-    if let Step::Attempt(target) = &step {
+    if let Step::Attempt(target) = step {
         span.set_app(&cluster_view.cluster_store, target.app);
     }
     if let Some(decided) = routing.steps().last_decision() {
@@ -166,5 +187,4 @@ pub(crate) fn decide(
             span.set(attr::REGION, || chosen.region.to_string());
         }
     }
-    step
 }

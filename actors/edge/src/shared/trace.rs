@@ -107,6 +107,11 @@ impl Trace {
         self.child(|parent| tracing::info_span!(target: SPAN_TARGET, parent: parent, "queue", otel.kind = "internal"))
     }
 
+    /// The span of consecutive pauses between routing decisions.
+    pub(crate) fn pause(&self) -> Self {
+        self.child(|parent| tracing::info_span!(target: SPAN_TARGET, parent: parent, "pause", otel.kind = "internal"))
+    }
+
     /// The span of a request to another node.
     pub(crate) fn backhaul(&self) -> Self {
         self.child(|parent| tracing::info_span!(target: SPAN_TARGET, parent: parent, "backhaul", otel.kind = "client"))

@@ -114,8 +114,9 @@ pub(crate) async fn serve(
     let mut routing = Routing::<ProxyState>::new(&app, port, selection, 0, now, state.timeouts());
     let mut rng = Entropy::default();
     let mut traced = TracedConnection::begin(state, &app, addresses, now);
+    let mut pause_span = None;
     loop {
-        let step = decide(state, &cluster_view, &mut routing, &traced.trace, now, &mut rng);
+        let step = decide(state, &cluster_view, &mut routing, &traced.trace, &mut pause_span, now, &mut rng);
         match step {
             Step::Attempt(target) => {
                 if let Some(connection) = addresses.private_connection()

@@ -14,6 +14,13 @@ use crate::relays::{cut_links, relayed_requests};
 
 const DEADLINE: Duration = Duration::from_secs(30);
 
+/// Waits until the node `from` misses an acknowledgement of the node `to`.
+pub(crate) async fn until_overdue(cluster: &TestCluster, from: usize, to: usize) {
+    let peers = cluster.nodes[from].backhaul.proximity();
+    let is_overdue = || peers.overdue_for(cluster.nodes[to].number) > Some(Duration::from_millis(50));
+    eventually("an acknowledgement is overdue", is_overdue).await;
+}
+
 #[tokio::test]
 async fn connection_outlasts_an_outage_and_ends_with_a_long_one() {
     let server = Server::echoing().await;
@@ -77,9 +84,7 @@ async fn post_waits_unsent_while_acknowledgements_are_overdue() {
     assert_eq!(get(edge, "/").await.status, 200);
 
     cut_links(&cluster, &[(0, 1)]);
-    let peers = cluster.nodes[0].backhaul.proximity();
-    let is_overdue = || peers.overdue_for(cluster.nodes[1].number) > Some(Duration::from_millis(50));
-    eventually("an acknowledgement is overdue", is_overdue).await;
+    until_overdue(&cluster, 0, 1).await;
 
     assert_eq!(send(edge, request("POST", "/", "1")).await.status, 200);
     assert_eq!(server.requests().len(), 2);

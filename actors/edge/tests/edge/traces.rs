@@ -10,8 +10,10 @@ use tracing_subscriber::Layer;
 use tracing_subscriber::filter::filter_fn;
 use tracing_subscriber::layer::SubscriberExt;
 
-use crate::backend::{ReceivedRequest, Server, replay, request, send, text};
+use crate::backend::{ReceivedRequest, Server, get, replay, request, send, text};
 use crate::cluster::{HTTP, TestCluster, eventually};
+use crate::outages::until_overdue;
+use crate::relays::cut_links;
 
 #[derive(Debug, Clone, Default)]
 struct SpanCollector(Arc<Mutex<Vec<SpanData>>>);
@@ -199,4 +201,31 @@ async fn replayed_request_is_one_trace_from_the_client_to_the_last_machine() {
         "{:?}",
         root.attributes
     );
+}
+
+#[tokio::test]
+async fn wait_for_a_silent_link_is_one_span() {
+    let collected = SpanCollector::default();
+    let _subscriber = collected.collect_on_this_thread();
+    let server = Server::with_handler(|_| text(200, "")).await;
+    let mut cluster = TestCluster::new(&["iad", "lhr", "nrt"]);
+    let app = cluster.app("hello");
+    cluster.machine(1, app, server.address, HTTP);
+    cluster.publish();
+    let edge = cluster.map_shared(0, 80).await;
+    assert_eq!(get(edge, "/").await.status, 200);
+
+    cut_links(&cluster, &[(0, 1)]);
+    until_overdue(&cluster, 0, 1).await;
+    let mut post = request("POST", "/", "1");
+    post.headers_mut().insert("traceparent", format!("00-{TRACE}-b7ad6b7169203331-01").parse().unwrap());
+    assert_eq!(send(edge, post).await.status, 200);
+
+    eventually("the request has ended", || collected.spans_named("POST", SpanKind::Server).len() == 1).await;
+    let count = |name| {
+        let spans = collected.spans_named(name, SpanKind::Internal);
+        spans.iter().filter(|span| span.span_context.trace_id().to_string() == TRACE).count()
+    };
+    // On a busy host, the node can be suspect before the request arrives.
+    assert!(matches!((count("route"), count("pause")), (2, 1) | (1, 0)), "{} decisions", count("route"));
 }
