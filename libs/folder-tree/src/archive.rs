@@ -118,7 +118,7 @@ pub fn pack_ahead(from: &Path, to: &mut dyn Write) -> io::Result<SentAhead> {
     Ok(sent)
 }
 
-struct Packer<'a> {
+pub(crate) struct Packer<'a> {
     to: &'a mut dyn Write,
     link_counts: LinkCounts,
     /// By device and inode.
@@ -126,22 +126,26 @@ struct Packer<'a> {
 }
 
 impl<'a> Packer<'a> {
+    pub(crate) fn new(to: &'a mut dyn Write) -> Self {
+        Self { to, link_counts: LinkCounts::default(), link_numbers: BTreeMap::new() }
+    }
+
     fn begin(to: &'a mut dyn Write) -> io::Result<Self> {
-        let mut packer = Self { to, link_counts: LinkCounts::default(), link_numbers: BTreeMap::new() };
+        let mut packer = Self::new(to);
         packer.numbers(&[MAGIC])?;
         Ok(packer)
     }
 
-    fn numbers(&mut self, numbers: &[u64]) -> io::Result<()> {
+    pub(crate) fn numbers(&mut self, numbers: &[u64]) -> io::Result<()> {
         write_numbers(self.to, numbers)
     }
 
-    fn text(&mut self, text: &[u8]) -> io::Result<()> {
+    pub(crate) fn text(&mut self, text: &[u8]) -> io::Result<()> {
         self.numbers(&[text.len() as u64])?;
         self.to.write_all(text)
     }
 
-    fn properties(&mut self, properties: &Properties) -> io::Result<()> {
+    pub(crate) fn properties(&mut self, properties: &Properties) -> io::Result<()> {
         let Properties { uid, gid, mode, accessed, modified, ref attributes } = *properties;
         self.numbers(&[uid.into(), gid.into(), mode.into()])?;
         for time in [accessed, modified].map(timespec) {
@@ -254,28 +258,28 @@ pub fn unpack(
     }
 }
 
-struct Unpacker<'a> {
-    stream: &'a mut dyn Read,
-    shift: &'a IdShift,
+pub(crate) struct Unpacker<'a> {
+    pub(crate) stream: &'a mut dyn Read,
+    pub(crate) shift: &'a IdShift,
 }
 
 impl Unpacker<'_> {
-    fn number(&mut self) -> io::Result<u64> {
+    pub(crate) fn number(&mut self) -> io::Result<u64> {
         read_number(self.stream)
     }
 
-    fn small_number(&mut self) -> io::Result<u32> {
+    pub(crate) fn small_number(&mut self) -> io::Result<u32> {
         self.number()?.try_into().map_err(|_| damaged())
     }
 
-    fn text(&mut self) -> io::Result<Vec<u8>> {
+    pub(crate) fn text(&mut self) -> io::Result<Vec<u8>> {
         let length = Some(self.small_number()? as usize).filter(|length| *length <= MAX_ATTRIBUTE);
         let mut text = vec![0; length.ok_or_else(damaged)?];
         self.stream.read_exact(&mut text)?;
         Ok(text)
     }
 
-    fn name(&mut self) -> io::Result<OsString> {
+    pub(crate) fn name(&mut self) -> io::Result<OsString> {
         let name = OsString::from_vec(self.text()?);
         check_name(&name)?;
         Ok(name)
@@ -285,7 +289,7 @@ impl Unpacker<'_> {
         Ok(nanoseconds(self.number()? as i64, self.small_number()?.into()))
     }
 
-    fn properties(&mut self) -> io::Result<Properties> {
+    pub(crate) fn properties(&mut self) -> io::Result<Properties> {
         Ok(self.shift.apply(Properties {
             uid: self.small_number()?,
             gid: self.small_number()?,

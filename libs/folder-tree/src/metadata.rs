@@ -7,7 +7,7 @@ use std::path::Path;
 
 use rustix::fs::{
     AtFlags, Gid, Timespec, Timestamps, Uid, XattrFlags, chownat, getxattr, listxattr, listxattr_query,
-    setxattr, utimensat,
+    removexattr, setxattr, utimensat,
 };
 use rustix::io::Errno;
 
@@ -21,6 +21,19 @@ pub(crate) const MAX_ATTRIBUTE: usize = 64 << 10;
 /// Changes the owner of an open file. For a symbolic link, that is the link itself.
 pub(crate) fn set_owner(handle: &File, uid: u32, gid: u32) -> io::Result<()> {
     Ok(chownat(handle, "", Some(Uid::from_raw(uid)), Some(Gid::from_raw(gid)), AtFlags::EMPTY_PATH)?)
+}
+
+/// Takes back the mode and the extended attributes that [`Properties::apply`] has given a file or a directory.
+pub(crate) fn make_private(handle: &File) -> io::Result<()> {
+    let path = proc_path(handle);
+    fs::set_permissions(&path, Permissions::from_mode(0o700))?;
+    for (name, _) in read_attributes(&path)? {
+        match removexattr(&path, name.as_slice()) {
+            Err(Errno::PERM | Errno::ACCESS | Errno::NOTSUP) if name.starts_with(b"security.") => {}
+            result => result?,
+        }
+    }
+    Ok(())
 }
 
 /// A time since 1970, or the difference between two.

@@ -3,7 +3,8 @@
 //! Each round sends the blocks that differ from what the receiver has. A database changes a few pages of large files, so
 //! the last round, for which it has to pause, is short. The sender needs no disk space: it remembers a hash of each block.
 //!
-//! The receiver has one flat directory, in which each content is named by its [`FileId`]. Numbers are those of
+//! The receiver has a flat directory, in which each content is named by its [`FileId`]. A [`Replica`](crate::Replica)
+//! builds the tree from that in each round, and [`unpack`](crate::unpack) only after the last. Numbers are those of
 //! `archive.rs`, and each record begins with its kind:
 //!
 //! | kind | followed by |
@@ -22,6 +23,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use crate::archive::{pack_except, read_number, write_numbers};
 use crate::content::{next_data, open_content};
 use crate::disk::Disk;
+use crate::listing;
 use crate::scan::{FileId, Item, Scanner, Stamp};
 use crate::staging::damaged;
 
@@ -56,6 +58,10 @@ pub struct Mirror {
     scanner: Scanner,
     block_bytes: u64,
     files: BTreeMap<FileId, SentFile>,
+    /// The entries that a replica has in its tree.
+    listed: Vec<Item>,
+    /// The files whose contents were sent since then.
+    resent: BTreeSet<FileId>,
 }
 
 impl Mirror {
@@ -66,30 +72,56 @@ impl Mirror {
             scanner: Scanner::new(directory)?,
             block_bytes: (size / MAX_BLOCKS).next_power_of_two().clamp(MIN_BLOCK_BYTES, MAX_BLOCK_BYTES),
             files: BTreeMap::new(),
+            listed: Vec::new(),
+            resent: BTreeSet::new(),
         })
     }
 
-    /// Writes a round for [`apply_changes`], and adds the bytes that it has compared to `done`. A file that can't be opened
-    /// now is left to a later round.
+    /// Writes a round for a [`Replica`](crate::Replica), and adds the bytes that it has compared to `done`. A file that
+    /// can't be opened now is left to a later round. Nothing may change the tree during the last one.
+    pub fn send_tree(&mut self, to: &mut dyn Write, done: &AtomicU64, is_last: bool) -> io::Result<()> {
+        let mut items = Vec::with_capacity(self.listed.len());
+        let list = |item: Item| {
+            if is_last || item.is_settled || item.kind().is_dir() {
+                items.push(item);
+            }
+        };
+        if !self.round(to, done, is_last, list)? {
+            return listing::write(to, &[], &[], BTreeSet::new());
+        }
+
+        listing::write(to, &self.listed, &items, std::mem::take(&mut self.resent))?;
+        self.listed = items;
+        Ok(())
+    }
+
+    /// The same for [`apply_changes`], with contents only.
     pub fn send_changes(&mut self, to: &mut dyn Write, done: &AtomicU64) -> io::Result<()> {
-        self.round(to, done, false)
+        self.round(to, done, false, drop).map(drop)
     }
 
     /// Writes a last round, and then the tree for [`unpack`](crate::unpack). Nothing may change the tree meanwhile.
     pub fn finish(mut self, to: &mut dyn Write, done: &AtomicU64) -> io::Result<()> {
-        self.round(to, done, true)?;
+        self.round(to, done, true, drop)?;
         pack_except(&self.directory, to, |file| {
             file.is_file()
                 && self.files.get(&FileId::of(file)).is_some_and(|sent| sent.stamp == Stamp::of(file))
         })
     }
 
-    fn round(&mut self, to: &mut dyn Write, done: &AtomicU64, is_last: bool) -> io::Result<()> {
+    /// Returns whether `list` has got all entries.
+    fn round(
+        &mut self,
+        to: &mut dyn Write,
+        done: &AtomicU64,
+        is_last: bool,
+        mut list: impl FnMut(Item),
+    ) -> io::Result<bool> {
         let mut round =
             Round { to, done, block_bytes: self.block_bytes, buffer: vec![0; MAX_BLOCK_BYTES as usize] };
         let mut seen = BTreeSet::new();
         let mut is_within_record = false;
-        let scanned = self.scanner.scan(|item, handle| {
+        let mut send = |item: &Item, handle: &File| -> io::Result<()> {
             if !item.kind().is_file() || !seen.insert(item.id) {
                 return Ok(());
             }
@@ -100,11 +132,14 @@ impl Mirror {
             }
             let content = open_content(handle)?;
             is_within_record = true;
-            let blocks = round.send_file(&item, &content, sent)?;
+            let blocks = round.send_file(item, &content, sent)?;
             is_within_record = false;
             self.files.insert(item.id, SentFile { stamp: item.stamp, is_settled: item.is_settled, blocks });
+            self.resent.insert(item.id);
             Ok(())
-        });
+        };
+        let scanned = self.scanner.scan(|item, handle| send(&item, handle).map(|()| list(item)));
+        let is_complete = scanned.is_ok();
         match scanned {
             Ok(()) => {
                 for (id, _) in self.files.extract_if(.., |id, _| !seen.contains(id)) {
@@ -115,7 +150,8 @@ impl Mirror {
             // A change of the tree can end a scan. The last round reports a failure that lasts.
             Err(_) => {}
         }
-        write_numbers(round.to, &[END])
+        write_numbers(round.to, &[END])?;
+        Ok(is_complete)
     }
 }
 
@@ -188,6 +224,15 @@ fn read_padded(file: &File, buffer: &mut [u8], offset: u64) -> io::Result<()> {
 
 /// Applies one round of a [`Mirror`] to a directory that only the caller changes. Returns the bytes that it has written.
 pub fn apply_changes(from: &mut dyn Read, directory: &Path) -> io::Result<u64> {
+    apply_round(from, directory, |_| Ok(()))
+}
+
+/// `fetch` has to bring a content that was sent before back to the directory.
+pub(crate) fn apply_round(
+    from: &mut dyn Read,
+    directory: &Path,
+    mut fetch: impl FnMut(FileId) -> io::Result<()>,
+) -> io::Result<u64> {
     let mut buffer = vec![0; MAX_BLOCK_BYTES as usize];
     let mut written = 0;
     loop {
@@ -196,8 +241,9 @@ pub fn apply_changes(from: &mut dyn Read, directory: &Path) -> io::Result<u64> {
             kind @ (CREATE | CHANGE | REMOVE) => kind,
             _ => return Err(damaged()),
         };
-        let path =
-            directory.join(FileId { device: read_number(from)?, inode: read_number(from)? }.to_string());
+        let id = FileId { device: read_number(from)?, inode: read_number(from)? };
+        fetch(id)?;
+        let path = directory.join(id.to_string());
         if kind == REMOVE {
             fs::remove_file(path)?;
             continue;

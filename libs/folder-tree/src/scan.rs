@@ -102,7 +102,7 @@ pub struct Scanner {
     name: OsString,
     is_in_memory: bool,
     began: Nanoseconds,
-    /// The inodes that were mapped writable at the beginning of any scan.
+    /// The inodes that were mapped for writing at the beginning of any scan.
     mapped: BTreeSet<u64>,
     /// Reading extended attributes would take half the time of a scan.
     without_attributes: BTreeMap<FileId, Nanoseconds>,

@@ -47,20 +47,24 @@ impl UnfinishedCopy {
     /// # Errors
     /// When the disk fails or is full. The caller should [`remove`] the directories of both names then.
     pub fn finish(self) -> io::Result<()> {
+        self.finish_as(&self.to)
+    }
+
+    pub(crate) fn finish_as(&self, to: &Path) -> io::Result<()> {
         let path = unfinished_name(&self.to);
         remove(&path.join(CONTENTS))?;
         let finish = || {
             // One call for the file system is much faster than one for each file.
             syncfs(&self.staging)?;
             let tree = File::open(path.join(TREE))?;
-            fs::rename(path.join(TREE), &self.to)?;
+            fs::rename(path.join(TREE), to)?;
             // After the rename, for which a user other than root needs the right to write to the directory.
             self.properties.apply(&tree)?;
             tree.sync_all()?;
             fs::remove_dir(&path)
         };
-        finish().map_err(|error| at(&self.to, &error))?;
-        self.to.parent().map_or(Ok(()), sync_names)
+        finish().map_err(|error| at(to, &error))?;
+        to.parent().map_or(Ok(()), sync_names)
     }
 }
 
@@ -107,6 +111,10 @@ impl Staging {
             cursor: Cursor::new(create(&path.join(TREE))?),
             contents: create(&path.join(CONTENTS))?,
         })
+    }
+
+    pub(crate) fn contents_path(&self) -> PathBuf {
+        unfinished_name(&self.to).join(CONTENTS)
     }
 
     /// Creates the empty content of a regular file, in place of an earlier one.
@@ -170,7 +178,7 @@ impl Staging {
     }
 
     /// `names` counts the names that the file has got.
-    fn add_file(&self, item: &Item, names: &mut u64) -> io::Result<()> {
+    pub(crate) fn add_file(&self, item: &Item, names: &mut u64) -> io::Result<()> {
         let content = item.id.to_string();
         *names += 1;
         if *names == 1 {
