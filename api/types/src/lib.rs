@@ -211,6 +211,9 @@ pub struct StatusJson {
     /// What the apps that the caller can see have lost with removed nodes.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub missing: BTreeMap<AppName, releases::MissingJson>,
+    /// Their Machines that share a server needlessly.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub crowded: BTreeMap<AppName, Vec<releases::CrowdedJson>>,
     /// The id of the node's host, if the cluster has no other.
     #[serde(default)]
     pub computer: Option<String>,

@@ -159,10 +159,13 @@ pub enum Change {
     Replace {
         leaving: Option<NodeName>,
     },
-    /// Moves the volumes of one Machine of a drained node, or else those without a Machine. Only for the operator.
+    /// Moves the volumes of one Machine of a node, or else those without a Machine. Only for the operator.
     Move {
         from: NodeName,
         to: NodeName,
+        /// By default the oldest Machine with volumes.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        machine: Option<MachineId>,
     },
 }
 
@@ -277,6 +280,31 @@ pub struct Move {
     /// The id of each copy, by that of its original.
     pub copies: BTreeMap<VolumeId, VolumeId>,
     pub machine: Option<MovedMachine>,
+    /// Whether it began at format level 6. The successor then inherits the names of its Machine, and the state that this
+    /// has when it is stopped.
+    #[serde(default)]
+    pub inherits: bool,
+}
+
+/// What the Machine of restored volumes gets from the lost one, beside its names in the cluster store.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Inheritance {
+    pub original: MachineId,
+    pub name: String,
+    pub metadata: BTreeMap<String, String>,
+}
+
+/// A Machine that would fail together with another, although its region has a better server for it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CrowdedJson {
+    pub machine: MachineId,
+    /// A Machine of the same group, or one that it is a standby for.
+    pub beside: MachineId,
+    pub node: NodeName,
+    pub better_node: NodeName,
+    pub has_volumes: bool,
+    /// The Machines that it is a standby for.
+    pub standby_for: Vec<MachineId>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -321,6 +349,9 @@ pub struct LostVolumeJson {
     pub region: Option<String>,
     /// Whether the backups keep its last copy, if they have one.
     pub is_kept: bool,
+    /// Whether it was made after the last backup.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_no_backup: bool,
 }
 
 impl fmt::Display for LostVolumeJson {
@@ -331,7 +362,9 @@ impl fmt::Display for LostVolumeJson {
             "volume {id} ({name}) was lost with {}",
             node.as_ref().map_or("its node", NodeName::as_str)
         )?;
-        if self.is_kept {
+        if self.has_no_backup {
+            write!(f, ", and is newer than the last backup; `skein backup forget {id}` gives it up")
+        } else if self.is_kept {
             write!(f, "; `skein backup restore --volume {id} --key FILE` brings it back")
         } else {
             write!(f, ", and no backup is kept for it; `skein volumes attach` puts another in its place")
@@ -374,9 +407,15 @@ pub struct Target {
     /// Those of them that it replaces or gives up.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub settled: BTreeSet<MachineId>,
-    /// The new Machines of [`Change::Replace`], by the ids of the old ones.
+    /// The new Machines of [`Change::Replace`] and of a restore, by the ids of the old ones.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub successors: BTreeMap<MachineId, MachineId>,
+    /// By the id of a new Machine. Empty below format level 6.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub inheritances: BTreeMap<MachineId, Inheritance>,
+    /// The lost volumes, by the ids of the others that the user accepts in their place.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub substitutes: BTreeMap<VolumeId, VolumeId>,
     /// The volumes that their Machines had exchanged for others before the release.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub replaced_volumes: BTreeSet<VolumeId>,

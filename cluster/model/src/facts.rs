@@ -35,6 +35,7 @@ mod replay_settings;
 mod rollouts;
 mod secrets;
 mod storage;
+mod successors;
 mod tables;
 mod tenancy;
 mod tokens;
@@ -47,8 +48,8 @@ pub use entrances::{Allocation, is_placeholder};
 pub use fact::{Fact, FactKey};
 pub use level::{
     ADDRESSES_LEVEL, DISKS_LEVEL, EVENTS_LEVEL, FAILOVER_LEVEL, IMAGES_LEVEL, LARGE_CLUSTER, NEWEST_LEVEL,
-    OPERATIONS_LEVEL, PLACEMENT_LEVEL, RELEASES_LEVEL, RESTARTS_LEVEL, ROLLOUTS_LEVEL, TELEMETRY_LEVEL,
-    TENANCY_LEVEL,
+    OPERATIONS_LEVEL, PLACEMENT_LEVEL, RELEASES_LEVEL, RESTARTS_LEVEL, ROLLOUTS_LEVEL, SUCCESSORS_LEVEL,
+    TELEMETRY_LEVEL, TENANCY_LEVEL,
 };
 pub use own_names::WILDCARD_OWNER;
 pub use replay_settings::ReplayDenied;
@@ -58,9 +59,9 @@ pub use types::addresses::{
     MAX_EGRESS_MACHINES, MAX_EGRESS_PAIRS, MAX_FLYCAST, MAX_PUBLIC_PORTS, NewPeer, Peer, Pools, PortClaim,
 };
 pub use types::apps::{
-    AppChoice, Deferred, Image, KeyKind, MAX_DEFERRED_CONFIG, MAX_IMAGE_NAMES, MAX_IMAGES,
-    MAX_REPLAY_SOURCES, MAX_SECRET, MAX_SECRETS, MAX_VOLUMES, OperatorSecrets, ReplaySettings, Secret,
-    Volume, Work,
+    AppChoice, Deferred, Image, KeyKind, Lineage, MAX_DEFERRED_CONFIG, MAX_IMAGE_NAMES, MAX_IMAGES,
+    MAX_REPLAY_SOURCES, MAX_SECRET, MAX_SECRETS, MAX_VOLUMES, OperatorSecrets, Replacement, ReplaySettings,
+    Secret, Volume, Work,
 };
 pub use types::cluster::{App, Counters, JoinToken, Network, Node, Org, Scope, Settings, Token};
 pub use types::hostnames::{

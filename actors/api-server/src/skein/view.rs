@@ -65,6 +65,7 @@ pub(super) async fn status(State(state): State<ApiState>, caller: Caller) -> Res
         has_rollouts: facts.level() >= skein_model::facts::ROLLOUTS_LEVEL,
         remembers_machines: facts.level() >= skein_model::facts::PLACEMENT_LEVEL,
         missing: state.control().missing(caller),
+        crowded: state.control().crowded(caller),
         computer: host_id::read().filter(|_| facts.nodes().all(is_here)),
         backup_trouble: facts
             .backup_plan()

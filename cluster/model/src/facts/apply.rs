@@ -182,6 +182,11 @@ impl Facts {
                 self.report_mounts(*app, *number, mounts, changed)
             }
             Command::RecordMove { from, to } => self.record_move(from, to, changed),
+            Command::RecordSuccessor { app, original, successor, node } => {
+                self.record_successor(*app, *original, (*successor, *node), changed)
+            }
+            Command::RetireMachine { machine } => Ok(self.retire_machine(*machine, changed)),
+            Command::RecordReplacement { replacement } => self.record_replacement(replacement, changed),
             Command::ForgetLostVolume { id } => self.forget_lost_volume(id, changed),
             Command::CancelRollout { app, number } => {
                 self.decide_rollout(*app, *number, RolloutPhase::Cancelled, changed)

@@ -182,6 +182,7 @@ impl Facts {
         self.remove_deferred_if(|deferred| deferred.app == id, changed);
         self.remove_secrets_of(id, changed);
         self.destroy_volumes_of(id, changed);
+        self.remove_lineages_of(id, changed);
         self.remove_images_of(id, changed);
         self.remove_releases_of(id, changed);
         self.remove_hostnames_of(id, changed);

@@ -14,8 +14,8 @@ use super::types::addresses::{
     MAX_FLYCAST, NewPeer, Peer, Pools,
 };
 use super::types::apps::{
-    Deferred, Image, MAX_IMAGE_NAMES, MAX_IMAGES, MAX_REPLAY_SOURCES, MAX_SECRETS, MAX_VOLUMES, Secret,
-    Volume,
+    Deferred, Image, MAX_IMAGE_NAMES, MAX_IMAGES, MAX_REPLAY_SOURCES, MAX_SECRETS, MAX_VOLUMES, Replacement,
+    Secret, Volume,
 };
 use super::types::cluster::{App, JoinToken, Settings, Token};
 use super::types::hostnames::{
@@ -461,6 +461,20 @@ pub enum Command {
     UseEgress {
         app: AppId,
         assignment: EgressAssignment,
+    },
+    /// Gives a Machine on `node` the names, the policies and the egress pair of the one that it continues.
+    RecordSuccessor {
+        app: AppId,
+        original: MachineId,
+        successor: MachineId,
+        node: NodeNumber,
+    },
+    /// Forgets an original whose successor stays, or a successor that is given up.
+    RetireMachine {
+        machine: MachineId,
+    },
+    RecordReplacement {
+        replacement: Replacement,
     },
 }
 

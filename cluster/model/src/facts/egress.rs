@@ -232,12 +232,15 @@ impl Facts {
         Ok(Outcome::Done)
     }
 
-    /// Removes the assignments of destroyed Machines, and releases the pairs that were reserved for these Machines.
+    /// Removes the assignments of destroyed Machines, and releases their own pairs unless successors have these.
     pub(super) fn unassign_egress(
         &mut self,
         machines: &BTreeSet<MachineId>,
         changed: &mut BTreeSet<FactKey>,
     ) {
+        for machine in machines {
+            self.pass_egress_pair_on(*machine, changed);
+        }
         self.remove_egress_if(|pair| pair.machine.is_some_and(|owner| machines.contains(&owner)), changed);
         self.remove_egress_assignments_if(|assignment| machines.contains(&assignment.machine), changed);
     }

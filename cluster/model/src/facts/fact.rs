@@ -9,7 +9,9 @@ use super::command::{Outcome, Refusal};
 use super::types::addresses::{
     Address, EgressAssignment, EgressPair, FlycastAddress, Peer, Pools, PortClaim,
 };
-use super::types::apps::{AppChoice, Deferred, Image, OperatorSecrets, ReplaySettings, Secret, Volume};
+use super::types::apps::{
+    AppChoice, Deferred, Image, Lineage, OperatorSecrets, Replacement, ReplaySettings, Secret, Volume,
+};
 use super::types::cluster::{App, Counters, JoinToken, Network, Node, Org, Settings, Token};
 use super::types::hostnames::{
     AcmeAccount, AppAuthority, Certificate, Challenge, Duty, HostnameEntry, Issuance, KeptCertificate, Lease,
@@ -79,6 +81,8 @@ pub enum FactKey {
     RemovedNode(NodeNumber),
     Mounts(AppId, u32),
     EarlierIds(VolumeId),
+    Lineage(MachineId),
+    Replacement(VolumeId),
 }
 
 /// A fact, as it is stored and as snapshots contain it. New variants are added at the end and belong to a
@@ -147,6 +151,8 @@ pub enum Fact {
     Mounts(AppId, u32, Mounts),
     /// The ids that a volume had before it was moved, the newest first.
     EarlierIds(VolumeId, Vec<VolumeId>),
+    Lineage(Lineage),
+    Replacement(Replacement),
 }
 
 crate::formats! {
@@ -205,6 +211,8 @@ impl Fact {
             Self::RemovedNode(node) => FactKey::RemovedNode(node.number),
             Self::Mounts(app, number, _) => FactKey::Mounts(*app, *number),
             Self::EarlierIds(id, _) => FactKey::EarlierIds(id.clone()),
+            Self::Lineage(lineage) => FactKey::Lineage(lineage.machine),
+            Self::Replacement(replacement) => FactKey::Replacement(replacement.volume.clone()),
             Self::Restoring(_) => FactKey::Restoring,
             Self::LostVolume(volume) => FactKey::LostVolume(volume.id.clone()),
             Self::PortClaim(claim) => FactKey::PortClaim(claim.app),

@@ -13,12 +13,16 @@ use std::collections::BTreeSet;
 use super::Facts;
 use super::command::{Command, Outcome, Refusal};
 use super::fact::FactKey;
+use super::types::apps::{Deferred, Work};
 
 /// The newest level that this binary can read.
 pub const NEWEST_LEVEL: u32 = 6;
 /// The level from which gossip has the standing of Machines, a restart is announced before its drain, and Machines change
 /// their egress pair.
 pub const FAILOVER_LEVEL: u32 = 6;
+/// The level from which the successor of a move or a restore inherits the names of its Machine, and a copy is built while
+/// that Machine runs.
+pub const SUCCESSORS_LEVEL: u32 = 6;
 /// The level from which the cluster has a collector, and nodes ask each other what their Machines have called.
 pub const TELEMETRY_LEVEL: u32 = 5;
 /// The level from which nodes report their room, and the cluster remembers the Machines of removed nodes.
@@ -91,6 +95,10 @@ impl Command {
             // Clusters of every level have to accept the command that raises the level. The leader proposes it once
             // every node has reported that it can read the new level.
             Self::RaiseLevel { .. } => 1,
+            Self::Defer { deferred: Deferred { work: Work::Resume { .. }, .. } }
+            | Self::RecordSuccessor { .. }
+            | Self::RetireMachine { .. }
+            | Self::RecordReplacement { .. } => SUCCESSORS_LEVEL,
             Self::Defer { .. }
             | Self::EndDeferred { .. }
             | Self::ChangeSecrets { .. }

@@ -1,12 +1,12 @@
 //! Stores the network policies of apps. [`crate::policy`] decides what they mean.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::Facts;
 use super::command::{Outcome, Refusal};
 use super::fact::FactKey;
-use crate::id::{AppId, PolicyId};
+use crate::id::{AppId, MachineId, PolicyId};
 use crate::policy::{MAX_POLICIES, NetworkPolicy};
 
 impl Facts {
@@ -17,6 +17,16 @@ impl Facts {
             .range((app, first)..)
             .map(|(_, policy)| policy)
             .take_while(move |policy| policy.app == app)
+    }
+
+    /// Whether a policy applies to a Machine, also by the id of one that it continues.
+    pub fn is_selected(
+        &self,
+        policy: &NetworkPolicy,
+        machine: MachineId,
+        metadata: &BTreeMap<String, String>,
+    ) -> bool {
+        self.ids_of_machine(machine).any(|id| policy.selector.selects(id, metadata))
     }
 
     /// Whether any app has a network policy.

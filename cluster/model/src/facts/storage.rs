@@ -60,6 +60,8 @@ impl Facts {
                 Fact::Mounts(*app, *number, self.mounts(*app, *number)?.as_ref().clone())
             }
             FactKey::EarlierIds(id) => Fact::EarlierIds(id.clone(), self.earlier_ids.get(id)?.clone()),
+            FactKey::Lineage(id) => Fact::Lineage(self.lineages.get(id)?.as_ref().clone()),
+            FactKey::Replacement(id) => Fact::Replacement(self.replacement(id)?.as_ref().clone()),
             FactKey::LostVolume(id) => Fact::LostVolume(self.lost_volume(id)?.as_ref().clone()),
             FactKey::PortClaim(app) => Fact::PortClaim(self.claims.get(app)?.as_ref().clone()),
             FactKey::AppChoice(app, choice) => {
@@ -121,6 +123,8 @@ impl Facts {
         keys.extend(self.removed_nodes.keys().copied().map(FactKey::RemovedNode));
         keys.extend(self.mounts.keys().map(|(app, number)| FactKey::Mounts(*app, *number)));
         keys.extend(self.earlier_ids.keys().cloned().map(FactKey::EarlierIds));
+        keys.extend(self.lineages.keys().copied().map(FactKey::Lineage));
+        keys.extend(self.replacements.keys().cloned().map(FactKey::Replacement));
         keys.extend(self.lost_volumes.keys().cloned().map(FactKey::LostVolume));
         keys.extend(self.rollouts.keys().map(|app| FactKey::Rollout(*app)));
         keys.extend(self.due_restarts.keys().map(|(app, node)| FactKey::DueRestart(*app, *node)));
@@ -211,6 +215,10 @@ impl Facts {
             Fact::RemovedNode(node) => drop(self.removed_nodes.insert(node.number, Arc::new(node))),
             Fact::Mounts(app, number, mounts) => drop(self.mounts.insert((app, number), Arc::new(mounts))),
             Fact::EarlierIds(id, earlier) => drop(self.earlier_ids.insert(id, earlier)),
+            Fact::Lineage(lineage) => drop(self.lineages.insert(lineage.machine, Arc::new(lineage))),
+            Fact::Replacement(replacement) => {
+                self.replacements.insert(replacement.volume.clone(), Arc::new(replacement));
+            }
             Fact::LostVolume(volume) => drop(self.lost_volumes.insert(volume.id.clone(), Arc::new(volume))),
             Fact::Rollout(rollout) => drop(self.rollouts.insert(rollout.app, Arc::new(rollout))),
             Fact::DueRestart(restart) => {

@@ -11,7 +11,9 @@ use super::fact::FactKey;
 use super::types::addresses::{
     Address, EgressAssignment, EgressPair, FlycastAddress, Peer, Pools, PortClaim,
 };
-use super::types::apps::{AppChoice, Deferred, Image, OperatorSecrets, ReplaySettings, Secret, Volume};
+use super::types::apps::{
+    AppChoice, Deferred, Image, Lineage, OperatorSecrets, Replacement, ReplaySettings, Secret, Volume,
+};
 use super::types::cluster::{App, Counters, JoinToken, Network, Node, Org, Settings, Token};
 use super::types::hostnames::{
     AcmeAccount, AppAuthority, Certificate, Challenge, Duty, HostnameEntry, Issuance, KeptCertificate, Lease,
@@ -85,6 +87,8 @@ pub struct Facts {
     pub(super) releases: OrdMap<(AppId, u32), Arc<Release>>,
     pub(super) mounts: OrdMap<(AppId, u32), Arc<Mounts>>,
     pub(super) earlier_ids: OrdMap<VolumeId, Vec<VolumeId>>,
+    pub(super) replacements: OrdMap<VolumeId, Arc<Replacement>>,
+    pub(super) lineages: OrdMap<MachineId, Arc<Lineage>>,
     pub(super) lost_volumes: OrdMap<VolumeId, Arc<Volume>>,
     pub(super) rollouts: OrdMap<AppId, Arc<Rollout>>,
     pub(super) due_restarts: OrdMap<(AppId, NodeNumber), DueRestart>,

@@ -7,7 +7,7 @@ use super::Facts;
 use super::command::{Outcome, Refusal};
 use super::fact::{Fact, FactKey};
 use super::level::DISKS_LEVEL;
-use super::types::apps::{MAX_VOLUMES, Volume};
+use super::types::apps::{MAX_VOLUMES, Replacement, Volume};
 use crate::id::{AppId, NodeNumber, VolumeId};
 
 /// The moves of a volume that are remembered.
@@ -51,12 +51,17 @@ impl Facts {
         if self.earlier_ids.contains_key(to) {
             return Ok(Outcome::Done);
         }
+        if let Some(replacement) = self.replacement(from) {
+            let moved = Replacement { volume: to.clone(), ..Replacement::clone(replacement) };
+            self.put(Fact::Replacement(moved), changed);
+        }
         let earlier = self.ids_of_volume(from).take(MAX_EARLIER_IDS).cloned().collect();
         Ok(self.put(Fact::EarlierIds(to.clone(), earlier), changed))
     }
 
-    fn forget_moves(&mut self, id: &VolumeId, changed: &mut BTreeSet<FactKey>) {
+    fn forget_past(&mut self, id: &VolumeId, changed: &mut BTreeSet<FactKey>) {
         changed.extend(self.earlier_ids.remove(id).map(|_| FactKey::EarlierIds(id.clone())));
+        changed.extend(self.replacements.remove(id).map(|_| FactKey::Replacement(id.clone())));
     }
 
     /// Creates or updates a volume.
@@ -96,7 +101,7 @@ impl Facts {
             Some(volume) if !volume.is_destroyed => Err(Refusal::NotFound("destroyed volume".into())),
             Some(_) => {
                 self.volumes.remove(id);
-                self.forget_moves(id, changed);
+                self.forget_past(id, changed);
                 changed.insert(FactKey::Volume(id.clone()));
                 Ok(Outcome::Done)
             }
@@ -124,7 +129,7 @@ impl Facts {
                 changed.insert(FactKey::LostVolume(volume.id.clone()));
                 self.lost_volumes.insert(volume.id.clone(), volume);
             } else {
-                self.forget_moves(&volume.id, changed);
+                self.forget_past(&volume.id, changed);
             }
         }
     }
@@ -145,7 +150,7 @@ impl Facts {
     ) -> Result<Outcome, Refusal> {
         self.lost_volumes.remove(id).ok_or_else(|| Refusal::NotFound("volume of a removed node".into()))?;
         changed.insert(FactKey::LostVolume(id.clone()));
-        self.forget_moves(id, changed);
+        self.forget_past(id, changed);
         Ok(Outcome::Done)
     }
 }

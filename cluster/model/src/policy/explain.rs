@@ -199,7 +199,8 @@ fn check_policies(
     let none = BTreeMap::new();
     let metadata = machine.last_config().map_or(&none, |config| &config.metadata);
     let policies = cluster_view.cluster_store.policies_of(app.id).map(|policy| &**policy);
-    let selected = policies.filter(|policy| policy.selector.selects(machine.record.id, metadata));
+    let selected =
+        policies.filter(|policy| cluster_view.cluster_store.is_selected(policy, machine.record.id, metadata));
     let name = |rule: RuleRef| {
         let policy = selected.clone().find(|policy: &&NetworkPolicy| policy.id == rule.policy);
         policy.map_or_else(|| rule.policy.to_string(), |policy| format!("{:?}", policy.name))

@@ -113,6 +113,31 @@ pub enum Work {
     },
     /// Destroy the Machine, even if it is running.
     Destroy,
+    /// Undo what a move has done to the Machine before the move was given up. From format level 6.
+    Resume { starts: bool, uncordons: bool },
+}
+
+/// The number of earlier ids that a Machine keeps.
+pub(crate) const MAX_PREDECESSORS: usize = 128;
+
+/// The Machines that one continues, through moves and restores.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Lineage {
+    pub machine: MachineId,
+    pub app: AppId,
+    /// The id that all of them have as their host name.
+    pub first: MachineId,
+    /// The newest first.
+    pub predecessors: Vec<MachineId>,
+}
+
+/// A volume that was restored from another, or that a user has accepted in the place of a lost one.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Replacement {
+    pub volume: VolumeId,
+    pub original: VolumeId,
+    /// What users had set on the original's Machine at the time of the backup.
+    pub metadata: BTreeMap<String, String>,
 }
 
 /// The maximum number of organizations that can be allowed to replay requests to another organization.
