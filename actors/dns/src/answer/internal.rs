@@ -112,7 +112,10 @@ impl QueryContext<'_> {
             // The name of an app without Machines exists as well.
             AppQuery::All => Some(addresses(&|_| true).unwrap_or(NameRecords::Empty)),
             AppQuery::Region(region) => addresses(&|machine| machine.region == region),
-            AppQuery::Machine(id) => addresses(&|machine| machine.record.id == id),
+            AppQuery::Machine(id) => {
+                let facts = &self.cluster_view.cluster_store;
+                addresses(&|machine| facts.ids_of_machine(machine.record.id).any(|known| known == id))
+            }
             AppQuery::Group(group) => {
                 addresses(&|machine| machine.record.group.as_str().as_bytes().eq_ignore_ascii_case(group))
             }
