@@ -14,7 +14,7 @@ mod node;
 mod request;
 
 pub use self::node::{
-    ApiSocketDirectory, ApiSockets, AppSecrets, EgressAddresses, InitProgram, MachinesConfig, OWN_PROGRAM,
-    ProxyUrls, StartError, TrustedApps, VolumeApps,
+    ApiSocketDirectory, ApiSockets, AppSecrets, EgressAddresses, InitProgram, MachinesConfig, Moves,
+    OWN_PROGRAM, ProxyUrls, StartError, TrustedApps, VolumeApps,
 };
 pub use self::request::{Create, Update};

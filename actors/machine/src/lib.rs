@@ -43,7 +43,7 @@ mod volumes;
 
 pub use config::telemetry::TelemetryReceiver;
 pub use config::{
-    ApiSocketDirectory, ApiSockets, AppSecrets, Create, EgressAddresses, InitProgram, MachinesConfig,
+    ApiSocketDirectory, ApiSockets, AppSecrets, Create, EgressAddresses, InitProgram, MachinesConfig, Moves,
     OWN_PROGRAM, ProxyUrls, StartError, TrustedApps, Update, VolumeApps, files, limits, plan, privileged,
     validate,
 };

@@ -45,6 +45,7 @@ mod machine_api;
 mod machine_network;
 mod machine_secrets;
 mod machine_telemetry;
+mod moves;
 mod operator_token;
 mod outside_address;
 mod outside_network;

@@ -123,7 +123,8 @@ fn filters(members: &BTreeMap<MachineId, NetworkMember>, cluster_store: &Facts) 
         if cluster_store.app(member.app).is_none() {
             return PacketFilter::new([&closed_policy(member.app)]).map(Arc::new);
         }
-        let selects = |policy: &&Arc<NetworkPolicy>| policy.selector.selects(id, &member.config.metadata);
+        let selects =
+            |policy: &&Arc<NetworkPolicy>| cluster_store.is_selected(policy, id, &member.config.metadata);
         let selected = cluster_store.policies_of(member.app).filter(selects).map(|policy| &**policy);
         let ids: Vec<PolicyId> = selected.clone().map(|policy| policy.id).collect();
         by_policies.entry(ids).or_insert_with(|| PacketFilter::new(selected).map(Arc::new)).clone()

@@ -52,6 +52,8 @@ pub struct MachinesConfig {
     pub secrets: AppSecrets,
     /// Decides which volumes a Machine can get; `None` if there is no cluster store, and it can get any.
     pub volume_apps: Option<VolumeApps>,
+    /// `None` if there is no cluster store, and nothing moves.
+    pub moves: Option<Arc<dyn Moves>>,
     /// The addresses from which Machines connect to other hosts; `None` if the node has none for them.
     pub egress: Option<Arc<dyn EgressAddresses>>,
     /// Creates the sockets by which Machines with a network of their own reach the API, at `/.fly/api`.
@@ -106,6 +108,7 @@ impl MachinesConfig {
             router: Arc::new(DropRouter),
             secrets: AppSecrets(Arc::new(|_| Secrets::default())),
             volume_apps: None,
+            moves: None,
             egress: None,
             api: None,
             proxy: None,
@@ -199,6 +202,16 @@ impl std::fmt::Debug for VolumeApps {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("VolumeApps")
     }
+}
+
+/// What the cluster store knows of Machines and volumes that move between nodes.
+pub trait Moves: std::fmt::Debug + Send + Sync {
+    /// The id that is the host name of a Machine.
+    fn host_name(&self, machine: MachineId) -> MachineId;
+
+    /// # Errors
+    /// If a move has reserved the volume for other Machines.
+    fn check_mount(&self, app: AppId, volume: &str, machine: MachineId) -> Result<(), MachineError>;
 }
 
 /// The addresses from which Machines connect to other hosts.

@@ -43,6 +43,7 @@ impl Machines {
             let (app, _) = self.app_of(id).ok_or(MachineError::NotFound(id))?;
             self.prepare_update(id, &update).await?;
             let _volume_locks = volumes::reserve(&self.shared, app, &update.config, Some(id)).await?;
+            volumes::check_not_moving(&self.shared, app, &update.config, id)?;
             self.call(id, Call::Update(Box::new(update))).await?;
             self.get(id)
         })

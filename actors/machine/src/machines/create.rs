@@ -31,6 +31,7 @@ impl Machines {
             }
             let _volume_locks = volumes::reserve(&self.shared, create.app, &create.config, None).await?;
             let id = create.id.unwrap_or_else(|| self.shared.new_id());
+            volumes::check_not_moving(&self.shared, create.app, &create.config, id)?;
             if self.app_of(id).is_some() {
                 return Err(MachineError::Precondition(format!("there is a machine {id} already")));
             }
@@ -38,6 +39,9 @@ impl Machines {
                 // Before the process starts, so that none of its connections leaves from another address.
                 egress.assign(id, create.app).await.map_err(MachineError::NoEgressAddress)?;
             }
+            // Only a release names the id. It makes a Machine without starting it in the place of a stopped one, and
+            // autostart passes over a Machine that is only `created`.
+            let is_stopped = create.id.is_some() && create.skip_launch && create.config.standbys().is_empty();
             let now = clock::unix_ms();
             let stored = StoredMachine {
                 id,
@@ -52,7 +56,7 @@ impl Machines {
                 hash,
                 version: self.shared.new_version(),
                 desired: if create.skip_launch { Desired::Stopped } else { Desired::Started },
-                state: MachineState::Created,
+                state: if is_stopped { MachineState::Stopped } else { MachineState::Created },
                 cordoned: create.cordoned,
                 created_ms: now,
                 updated_ms: now,

@@ -110,6 +110,17 @@ pub(super) async fn reserve(
     Ok(guards)
 }
 
+/// Call this with the guards of [`reserve`]. A copy takes the same locks, so it then sees the Machine or refuses it.
+pub(super) fn check_not_moving(
+    shared: &MachineHost,
+    app: AppId,
+    config: &MachineConfig,
+    machine: MachineId,
+) -> Result<(), MachineError> {
+    let Some(moves) = &shared.config.moves else { return Ok(()) };
+    config.mounts.iter().try_for_each(|mount| moves.check_mount(app, &mount.volume, machine))
+}
+
 fn check_available(
     shared: &MachineHost,
     app: AppId,

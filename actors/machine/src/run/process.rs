@@ -322,7 +322,12 @@ fn build_process(
         Some(network) => {
             args.extend(sample_app_port(command.program, stored));
             Some(NamespaceSettings {
-                hostname: stored.id.to_string(),
+                hostname: shared
+                    .config
+                    .moves
+                    .as_ref()
+                    .map_or(stored.id, |moves| moves.host_name(stored.id))
+                    .to_string(),
                 address: network.address,
                 api: network.api.as_ref().map(|socket| socket.directory.clone()),
                 hidden: shared.spawner.hidden.to_vec(),

@@ -138,9 +138,16 @@ impl Assignments {
         own: NodeNumber,
         now: Instant,
     ) -> Option<Command> {
-        let missing = facts
-            .egress_assignments()
-            .filter(|assignment| assignment.node == own && !known.contains_key(&assignment.machine));
+        // A successor gets its pair when the move begins, and is made when the copy is complete.
+        let is_awaited = |machine| {
+            facts.ids_of_machine(machine).nth(1).is_some()
+                && facts.egress_of_machine(machine).is_some_and(|pair| facts.rollout(pair.app).is_some())
+        };
+        let missing = facts.egress_assignments().filter(|assignment| {
+            assignment.node == own
+                && !known.contains_key(&assignment.machine)
+                && !is_awaited(assignment.machine)
+        });
         let missing = missing.map(|assignment| {
             let machine = assignment.machine;
             let delay =

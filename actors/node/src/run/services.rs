@@ -36,6 +36,7 @@ use crate::faults::InjectedFaults;
 use crate::machine_api::MachineApiSockets;
 use crate::machine_network::RoutedMachines;
 use crate::machine_telemetry::{MachineTelemetry, OwnMachines};
+use crate::moves::RecordedMoves;
 use crate::outside_network::OutsideConnector;
 use crate::private::PrivateNetwork;
 use crate::socks::SocksSecrets;
@@ -174,6 +175,7 @@ impl Services {
             MachinesConfig {
                 secrets: AppSecrets(Arc::new(app_secrets)),
                 volume_apps: Some(VolumeApps(Arc::new(volume_app))),
+                moves: Some(Arc::new(RecordedMoves(cluster_store.clone()))),
                 exe: init,
                 images: Some(images.clone()),
                 host_processes: config.host_processes,
