@@ -163,6 +163,30 @@ impl<S: EdgeResources> Routing<S> {
             })
     }
 
+    /// A move cordons and stops a Machine before its successor can serve. Requests wait as long as for a restart.
+    fn awaits_successor(&self, inputs: &RoutingInputs<'_, S>) -> bool {
+        let RoutingInputs { cluster_view, regions, now_ms, .. } = *inputs;
+        let facts = &cluster_view.cluster_store;
+        let constraint = &self.route.constraint;
+        let Some(app) = cluster_view.apps.get(&self.route.app) else { return false };
+        if facts.rollout(self.route.app).is_none() || constraint.machine.is_some() {
+            return false;
+        }
+
+        app.machines.values().any(|machine| {
+            let id = machine.record.id;
+            let is_paused = self.refusals.machines.contains(&id)
+                || (machine.record.cordoned
+                    && now_ms.saturating_sub(machine.seen_ms) <= wake::STARTUP_GRACE_MS);
+            let is_allowed = constraint.regions.is_empty()
+                || constraint.regions.iter().any(|name| regions.covers(name, machine.region));
+            is_paused
+                && is_allowed
+                && machine.last_config().is_some_and(|config| config.service(self.arrival.port).is_some())
+                && facts.successor_of(id).is_some()
+        })
+    }
+
     fn pause_within_deadline(&self, pause: Duration, inputs: &RoutingInputs<'_, S>) -> Option<Duration> {
         let until = self.replay_until().map_or(self.deadline(), |until| until.min(self.deadline()));
         (until > inputs.now).then(|| pause.min(until - inputs.now))
@@ -196,6 +220,13 @@ impl<S: EdgeResources> Routing<S> {
             || self.retry_without_relay();
         if can_try_more {
             return Choice::Reconsider;
+        }
+        if self.awaits_successor(inputs)
+            && let Some(pause) = self.pause_within_deadline(RESTART_PAUSE, inputs)
+        {
+            // The move may be undone.
+            self.readmit_refused();
+            return Choice::Wait(Wait::Pause(pause));
         }
         if matches!(code, ErrorCode::PR01 | ErrorCode::PR02)
             && self.awaits_news(inputs)
