@@ -10,10 +10,12 @@ use skein_machine::VolumeCopy;
 use skein_model::facts::{Command, DISKS_LEVEL, Volume};
 use skein_model::wire::Query;
 use skein_model::{NodeNumber, codec};
+use tokio::time::{Instant, sleep};
 
 use crate::error::BackupError;
 use crate::handle::Backups;
-use crate::requests::{Answer, NodeMachines, Outcome, Request, ask_patiently};
+use crate::requests::{Answer, NodeMachines, OUTAGE_PAUSE, Outcome, Request, ask_patiently};
+use crate::sessions::Receiver;
 use crate::store::one_piece;
 
 /// The timeout of queries that wait for no files.
@@ -40,17 +42,40 @@ impl Backups {
                 | Request::Copies
         );
         if is_short || self.facts().level() < DISKS_LEVEL {
-            return self.send(node, request).await;
+            return self.query(node, &request).await?.0;
         }
-        let number = u64::from_le_bytes(entropy::secret());
-        let mut outcome = self.send(node, Request::Begin(number, Box::new(request))).await?;
-        while matches!(outcome, Outcome::UnderWay) {
-            outcome = self.send(node, Request::Await(number)).await?;
-        }
-        Ok(outcome)
+        self.ask_for_job(node, request, Duration::ZERO).await
     }
 
-    async fn send(&self, node: NodeNumber, request: Request) -> Result<Outcome, BackupError> {
+    /// For work that can outlast a query. It is given up once its node has not answered for `patience`.
+    pub(crate) async fn ask_for_job(
+        &self,
+        node: NodeNumber,
+        request: Request,
+        patience: Duration,
+    ) -> Result<Outcome, BackupError> {
+        if node == self.config.node {
+            return self.carry_out(request).await;
+        }
+        let number = u64::from_le_bytes(entropy::secret());
+        let mut request = Request::Begin(number, Box::new(request));
+        let mut silent_since = None;
+        loop {
+            match self.query(node, &request).await.map(|Answer(answer)| answer) {
+                Ok(Ok(Outcome::UnderWay)) => {
+                    request = Request::Await(number);
+                    silent_since = None;
+                }
+                Ok(answer) => return answer,
+                Err(_) if silent_since.get_or_insert_with(Instant::now).elapsed() < patience => {
+                    sleep(OUTAGE_PAUSE).await;
+                }
+                Err(silence) => return Err(silence),
+            }
+        }
+    }
+
+    async fn query(&self, node: NodeNumber, request: &Request) -> Result<Answer, BackupError> {
         let name = self.facts().node_label(node).to_string();
         let silent = |reason: String| {
             BackupError::Unavailable(format!("{name} does not answer: {reason}; see `skein status`"))
@@ -59,7 +84,7 @@ impl Backups {
             return Err(silent("it is dead".into()));
         }
         let backhaul = &self.config.backhaul;
-        let query = Query::Backups(codec::encode(&request));
+        let query = Query::Backups(codec::encode(request));
         let answer = if matches!(request, Request::Begin(..) | Request::Await(_)) {
             ask_patiently(backhaul, node, query, SHORT_TIMEOUT).await
         } else if matches!(request, Request::Pack(_) | Request::AddVolume(..)) {
@@ -67,7 +92,7 @@ impl Backups {
         } else {
             backhaul.ask(node, query, SHORT_TIMEOUT).await
         };
-        codec::decode::<Answer>(&answer.map_err(|error| silent(error.to_string()))?)?.0
+        Ok(codec::decode(&answer.map_err(|error| silent(error.to_string()))?)?)
     }
 
     /// Boxed, because some requests make others.
@@ -119,12 +144,18 @@ impl Backups {
                 self.prune_repository(&repositories, volume, &needed, &released).await?;
             }
             Request::Retire(copy) => self.retire(copy).await?,
-            Request::SendRound(round) => return Ok(Outcome::Stream(self.begin_round(round))),
+            Request::SendRound(round) => return self.begin_round(round, Receiver::Contents).await,
+            Request::SendTree(round) => return self.begin_round(round, Receiver::Replica).await,
             Request::CloseStream(name) => self.streams.close(name),
-            Request::ReceiveAhead(transfer) => self.receive_ahead(transfer).await?,
+            // It goes on while the release changes its driver.
+            Request::ReceiveAhead(transfer) => {
+                let this = self.clone();
+                self.tasks.spawn(async move { this.receive_ahead(transfer).await }).await??;
+            }
             Request::ReceiveBack(transfer) => self.receive_back(transfer).await?,
             Request::AddStreamedVolume { volume, node, stream } => {
-                let chunks = self.read_stream(node, stream, self.meters.begin(volume.app, &volume.id, 1));
+                let meter = self.meters.begin(volume.app, &volume.id, 1);
+                let chunks = self.read_stream(node, stream, meter, Duration::ZERO);
                 self.register(self.unpack(chunks, &volume).await?, volume).await?;
             }
             Request::CreateStore => self.create_store()?,

@@ -20,6 +20,9 @@ use crate::meters::{CopyLabel, Reading};
 /// The pauses between the attempts of a query, in seconds. The backhaul finds a detour within them.
 pub(crate) const RETRY_PAUSES: [u64; 3] = [1, 2, 5];
 
+/// The pause between further attempts, for work that outlasts an outage.
+pub(crate) const OUTAGE_PAUSE: Duration = Duration::from_secs(1);
+
 /// The files for a new volume.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Original {
@@ -126,6 +129,8 @@ pub(crate) enum Request {
     Copies,
     /// Creates the directory of the plan's store.
     CreateStore,
+    /// As [`Self::SendRound`], for a [`Replica`](folder_tree::Replica). From format level 6.
+    SendTree(Round),
 }
 
 /// The first two are encoded like the `Option` that nodes of format level 3 send.

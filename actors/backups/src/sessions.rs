@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use folder_tree::Mirror;
+use folder_tree::{Mirror, Replica};
+use skein_locks::Locks;
 use skein_machine::VolumeScratch;
 use skein_model::{AppId, NodeNumber, VolumeId};
 use tokio::sync::Mutex;
@@ -16,6 +17,16 @@ pub(crate) struct Sessions {
     pub(crate) sending: Mutex<BTreeMap<u64, Sending>>,
     /// Those of moves, by the id of the copy, each with the number of its release.
     pub(crate) receiving: Mutex<BTreeMap<VolumeId, (u32, Receiving)>>,
+    /// Held while rounds are received for a copy.
+    pub(crate) turns: Locks<VolumeId>,
+}
+
+/// What the other node makes of the rounds.
+#[derive(Clone, Copy)]
+pub(crate) enum Receiver {
+    /// A flat directory, and the tree only after the last round.
+    Contents,
+    Replica,
 }
 
 pub(crate) struct Sending {
@@ -33,4 +44,6 @@ pub(crate) struct Receiving {
     pub(crate) copy: VolumeId,
     pub(crate) rounds: u32,
     pub(crate) contents: VolumeScratch,
+    /// `None` below format level 6.
+    pub(crate) replica: Option<Replica>,
 }

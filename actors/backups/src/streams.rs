@@ -28,8 +28,9 @@ pub(crate) const QUEUED_PARTS: usize = 16;
 const KEPT_PARTS: u64 = 256;
 /// How long a query waits for bytes.
 const LONGEST_WAIT: Duration = Duration::from_secs(2);
-/// The idle time after which an unread stream is closed, which ends its producer.
-const ABANDONED: Duration = Duration::from_secs(60);
+/// The idle time after which an unread stream is closed, which ends its producer. It is longer than the outage that a move
+/// outlasts.
+const ABANDONED: Duration = Duration::from_secs(90);
 
 /// The next bytes; `None` after the last ones.
 type Chunk = Result<Option<Bytes>, BackupError>;

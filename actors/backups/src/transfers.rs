@@ -11,6 +11,7 @@ use skein_cluster::BoxFuture;
 use skein_machine::VolumeCopy;
 use skein_model::facts::{PLACEMENT_LEVEL, Volume};
 use skein_model::{NodeNumber, VolumeId};
+use skein_releases::fleet::OUTAGE_TIME;
 
 use crate::error::BackupError;
 use crate::handle::Backups;
@@ -47,8 +48,11 @@ impl Backups {
     ) -> BoxFuture<'a, Result<(), BackupError>> {
         Box::pin(async move {
             let transfer = Transfer { original: original.clone(), copy: copy.clone() };
-            let request = if self.has_streams() { Request::ReceiveAhead } else { Request::FetchAhead };
-            self.ask(node, request(transfer)).await.map(drop)
+            if self.has_streams() {
+                self.ask_for_job(node, Request::ReceiveAhead(transfer), OUTAGE_TIME).await.map(drop)
+            } else {
+                self.ask(node, Request::FetchAhead(transfer)).await.map(drop)
+            }
         })
     }
 

@@ -6,21 +6,22 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use folder_tree::{IdShift, apply_changes};
+use folder_tree::{IdShift, Replica, apply_changes};
 use futures_util::{StreamExt as _, stream};
 use skein_cluster::backhaul::AskError;
 use skein_cluster::bulk::{PART_BYTES, Parts};
 use skein_entropy as entropy;
 use skein_machine::VolumeCopy;
-use skein_model::facts::{Facts, Volume};
+use skein_model::facts::{Facts, SUCCESSORS_LEVEL, Volume};
 use skein_model::wire::Query;
 use skein_model::{AppId, NodeNumber, VolumeId, codec};
+use skein_releases::fleet::OUTAGE_TIME;
 use tokio::task::spawn_blocking;
 
 use crate::error::BackupError;
 use crate::handle::Backups;
 use crate::meters::Meter;
-use crate::requests::{Original, Outcome, RETRY_PAUSES, Request, Round, Transfer};
+use crate::requests::{OUTAGE_PAUSE, Original, Outcome, RETRY_PAUSES, Request, Round, Transfer};
 use crate::sessions::Receiving;
 use crate::store::ObjectChunks;
 use crate::streams::{StreamPart, decompress};
@@ -58,7 +59,7 @@ impl Backups {
         };
         let copying = async {
             if session.rounds == 0 && matches!(session.original, Original::Volume(_)) {
-                self.receive_changes(&mut session).await?;
+                self.receive_changes(&mut session, Duration::ZERO).await?;
             }
             self.config
                 .machines
@@ -80,6 +81,8 @@ impl Backups {
         let Volume { app, node, .. } = *self.volume(&original)?;
         let release = running_release(&self.facts(), app).ok_or_else(move_has_ended)?;
         self.prepare_image(node, &original).await?;
+        // A node that takes the release over asks again.
+        let _turn = self.sessions.turns.lock(copy.clone()).await;
         let ahead = self.sessions.receiving.lock().await.remove(&copy);
         let mut session = match ahead {
             Some((_, session)) => session,
@@ -87,7 +90,7 @@ impl Backups {
         };
         let mut states = self.config.cluster_store.watch();
         let result = tokio::select! {
-            result = self.receive_changes(&mut session) => result,
+            result = self.receive_changes(&mut session, OUTAGE_TIME) => result,
             _ = states.wait_for(|(_, facts)| running_release(facts, app) != Some(release)) => Err(move_has_ended()),
         };
         match result {
@@ -156,13 +159,24 @@ impl Backups {
     ) -> Result<Receiving, BackupError> {
         let number = u64::from_le_bytes(entropy::secret());
         let contents = self.config.machines.volume_scratch(number).await?;
-        Ok(Receiving { number, from, original, app, copy: copy.clone(), rounds: 0, contents })
+        let mut replica = None;
+        if self.facts().level() >= SUCCESSORS_LEVEL {
+            let shift = self.config.machines.id_shift(app).await?;
+            let scratch = contents.directory.clone();
+            replica = Some(spawn_blocking(move || Replica::new(&scratch, shift)).await??);
+        }
+        Ok(Receiving { number, from, original, app, copy: copy.clone(), rounds: 0, contents, replica })
     }
 
-    async fn receive_changes(&self, session: &mut Receiving) -> Result<(), BackupError> {
+    async fn receive_changes(&self, session: &mut Receiving, patience: Duration) -> Result<(), BackupError> {
         let mut previous = u64::MAX;
         loop {
-            let bytes = self.receive_round(session, false, apply_changes).await?;
+            let bytes =
+                self.receive_round(session, false, patience, |from, contents, replica| match replica {
+                    Some(replica) => replica.apply(from),
+                    None => apply_changes(from, contents),
+                });
+            let bytes = bytes.await?;
             // Otherwise the last round would wait for the writes of all.
             let directory = session.contents.directory.clone();
             spawn_blocking(move || folder_tree::sync_disk(&directory)).await??;
@@ -178,33 +192,51 @@ impl Backups {
         to: PathBuf,
         shift: IdShift,
     ) -> Result<(), BackupError> {
-        let unpack = move |from: &mut dyn Read, contents: &Path| {
+        let target = to.clone();
+        let unpacked = self.receive_round(session, true, Duration::ZERO, move |from, contents, replica| {
+            if let Some(replica) = replica {
+                return replica.apply_last(from).map(|()| None);
+            }
             apply_changes(from, contents)?;
-            folder_tree::unpack(from, &to, &shift, Some(contents))
-        };
-        let copy = self.receive_round(session, true, unpack).await?;
-        Ok(spawn_blocking(|| copy.finish()).await??)
+            folder_tree::unpack(from, &target, &shift, Some(contents)).map(Some)
+        });
+        if let Some(copy) = unpacked.await? {
+            spawn_blocking(|| copy.finish()).await??;
+        }
+        if let Some(replica) = session.replica.take() {
+            spawn_blocking(move || replica.finish(&to)).await??;
+        }
+        Ok(())
     }
 
+    /// `patience` is the time for which the round waits for a sender that does not answer.
     async fn receive_round<T: Send + 'static>(
         &self,
         session: &mut Receiving,
         is_last: bool,
-        apply: impl FnOnce(&mut dyn Read, &Path) -> io::Result<T> + Send + 'static,
+        patience: Duration,
+        apply: impl FnOnce(&mut dyn Read, &Path, Option<&mut Replica>) -> io::Result<T> + Send + 'static,
     ) -> Result<T, BackupError> {
         session.rounds += 1;
         let meter = self.meters.begin(session.app, &session.copy, session.rounds);
         let round = Round { session: session.number, original: session.original.clone(), is_last };
-        let Outcome::Stream(name) = self.ask(session.from, Request::SendRound(round)).await? else {
+        let request =
+            if session.replica.is_some() { Request::SendTree(round) } else { Request::SendRound(round) };
+        let Outcome::Stream(name) = self.ask_for_job(session.from, request, patience).await? else {
             return Err(BackupError::NotFound("stream".into()));
         };
+
         let contents = session.contents.directory.clone();
-        let result =
-            decompress(self.read_stream(session.from, name, meter), move |from| apply(from, &contents)).await;
+        let mut replica = session.replica.take();
+        let read = move |from: &mut dyn Read| Ok((apply(from, &contents, replica.as_mut())?, replica));
+        let result = decompress(self.read_stream(session.from, name, meter, patience), read).await;
         if let Err(error) = self.ask(session.from, Request::CloseStream(name)).await {
             tracing::debug!(%error, "a stream stays open until its node finds it abandoned");
         }
-        result
+
+        let (value, replica) = result?;
+        session.replica = replica;
+        Ok(value)
     }
 
     /// The bytes of a stream of any node.
@@ -213,8 +245,10 @@ impl Backups {
         node: NodeNumber,
         name: u64,
         meter: Arc<Meter>,
+        patience: Duration,
     ) -> ObjectChunks<'static> {
-        let reader = StreamReader { backups: self.clone(), node, name, meter, next: 0, parts: None };
+        let reader =
+            StreamReader { backups: self.clone(), node, name, meter, patience, next: 0, parts: None };
         stream::try_unfold(reader, |mut reader| async {
             Ok(reader.chunk().await?.map(|chunk| (chunk, reader)))
         })
@@ -227,6 +261,7 @@ struct StreamReader {
     node: NodeNumber,
     name: u64,
     meter: Arc<Meter>,
+    patience: Duration,
     next: u64,
     parts: Option<Parts>,
 }
@@ -248,7 +283,8 @@ impl StreamReader {
 
     async fn fetch(&mut self) -> Result<Option<Bytes>, AskError> {
         let name = self.name;
-        let mut pauses = RETRY_PAUSES.into_iter();
+        let further = (0..self.patience.as_secs() / OUTAGE_PAUSE.as_secs()).map(|_| OUTAGE_PAUSE);
+        let mut pauses = further.chain(RETRY_PAUSES.map(Duration::from_secs));
         loop {
             let parts = self.parts.get_or_insert_with(|| {
                 let query = move |offset, length| Query::Archive { name, offset, length };
@@ -263,7 +299,7 @@ impl StreamReader {
                 (Some(Err(error)), Some(pause)) => {
                     tracing::debug!(%error, "a stream is resumed");
                     self.parts = None;
-                    tokio::time::sleep(Duration::from_secs(pause)).await;
+                    tokio::time::sleep(pause).await;
                 }
                 (answer, _) => return answer.transpose(),
             }
