@@ -9,7 +9,7 @@ use skein_machine::privileged::Author;
 use skein_machine::{MachineError, Machines, Update};
 use skein_model::MachineId;
 use skein_model::facts::{Deferred, Work};
-use skein_model::machine::MachineConfig;
+use skein_model::machine::{MachineConfig, MachineState};
 use skein_releases::fleet::LocalTask;
 use skein_storage::cluster_store::ClusterStore;
 
@@ -82,6 +82,18 @@ impl LocalTasks {
                 Err(MachineError::NotFound(_)) => Ok(()),
                 result => result,
             },
+            Work::Resume { starts, uncordons } => {
+                if *uncordons {
+                    self.machines.uncordon(deferred.machine).await?;
+                }
+                if *starts {
+                    if self.machines.get(deferred.machine)?.state == MachineState::Stopping {
+                        return Err(MachineError::Unavailable("its process has not ended yet".into()));
+                    }
+                    self.machines.start_machine(deferred.machine).await?;
+                }
+                Ok(())
+            }
             Work::Update { version, config, by_operator } => {
                 let config = MachineConfig::from_json(config)
                     .map_err(|error| MachineError::Invalid(format!("it can't be read: {error}")))?;

@@ -17,7 +17,7 @@ use skein_machine::life::Settings;
 use skein_machine::validate::check_and_set_defaults;
 use skein_model::facts::{
     Command, DueRestart, Facts, PLACEMENT_LEVEL, RELEASES_LEVEL, ROLLOUTS_LEVEL, Refusal, Release,
-    SecretsChange,
+    SUCCESSORS_LEVEL, SecretsChange,
 };
 use skein_model::machine::MachineConfig;
 use skein_model::{AppId, NodeName, TokenId};
@@ -158,6 +158,7 @@ impl Control {
 
 fn check_allowed(facts: &Facts, caller: Caller, change: &Change) -> Result<(), ControlError> {
     let level = match change {
+        Change::Move { machine: Some(_), .. } => caller.require_operator().map(|()| SUCCESSORS_LEVEL)?,
         Change::Move { .. } => caller.require_operator().map(|()| ROLLOUTS_LEVEL)?,
         Change::Replace { .. } => caller.require_operator().map(|()| PLACEMENT_LEVEL)?,
         Change::Exchange { .. } => PLACEMENT_LEVEL,

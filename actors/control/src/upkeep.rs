@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use skein_api_types::backups::{AttachmentJson, RestoreBackup, RestoredJson};
-use skein_api_types::releases::{Change, MissingJson};
+use skein_api_types::releases::{Change, CrowdedJson, MissingJson};
 use skein_model::facts::{PLACEMENT_LEVEL, Refusal, Release, SecretsChange};
 use skein_model::{AppId, AppName, NodeNumber};
 use skein_releases::TargetError;
@@ -33,6 +33,18 @@ impl Control {
             }
         }
         all
+    }
+
+    /// The Machines of the apps that the caller can see which share a server needlessly.
+    pub fn crowded(&self, caller: Caller) -> BTreeMap<AppName, Vec<CrowdedJson>> {
+        let cluster_view = self.node().reader.load();
+        let nodes = self.nodes_from(self.node().region);
+        let apps = cluster_view.apps.values().filter(|view| caller.can_access_app(&view.app));
+        apps.map(|view| {
+            (view.app.name.clone(), skein_releases::crowded(view, &cluster_view.cluster_store, &nodes))
+        })
+        .filter(|(_, crowded)| !crowded.is_empty())
+        .collect()
     }
 
     /// Replaces a live node's deployed Machines without volumes by new ones in its region, one app after the other. Those

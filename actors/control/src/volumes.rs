@@ -11,10 +11,11 @@ use std::time::Duration;
 use skein_api_types::volumes::{CreateVolume, VOLUME_COPY_TIMEOUT, VolumeJson};
 use skein_clock as clock;
 use skein_entropy::Entropy;
-use skein_machine::VolumeCopy;
+use skein_machine::{MachineError, VolumeCopy};
 use skein_model::facts::{App, Command, Volume};
-use skein_model::{NodeNumber, VolumeId};
+use skein_model::{AppId, NodeNumber, VolumeId};
 use skein_releases::placement::{KnownNode, Needs};
+use skein_releases::{Reservation, Reserved};
 use tokio::time::{sleep, timeout};
 
 use self::lookup::find;
@@ -176,11 +177,24 @@ impl Control {
         self.put_volume(Volume { size_gb, ..Volume::clone(&volume) }).await
     }
 
+    /// Refuses what would interfere with a move of the app.
+    pub(crate) fn check_reservation(
+        &self,
+        app: AppId,
+        check: impl FnOnce(Reservation) -> Result<(), Reserved>,
+    ) -> Result<(), MachineError> {
+        let checked = Reservation::of(&self.facts(), app).and_then(check);
+        checked.map_err(|refusal| MachineError::Precondition(refusal.to_string()))
+    }
+
     /// Destroys a volume on its own node, because no other node can know that no Machine has it.
     pub async fn destroy_volume(&self, call: &Call, app: &App, id: &str) -> Result<VolumeJson, ControlError> {
         let volume = find(&self.facts(), app, id)?;
         if let Location::Remote(peer) = self.locate(volume.node) {
             return destroy_at(&peer, call, app, &volume.id).await;
+        }
+        if call.caller.release.is_none() {
+            self.check_reservation(app.id, |reservation| reservation.check_volume(volume.id.as_str(), None))?;
         }
         let unused = self.node().machines.lock_unused_volume(&volume.id).await?;
         let control = self.clone();

@@ -69,6 +69,10 @@ pub enum TargetError {
     RollbackLoses { to: u32, loss: RollbackLoss, harmless: Option<u32> },
     #[error("{0} has no volume of this app")]
     NothingToMove(NodeName),
+    #[error(
+        "{1} has no Machine {0} with a volume; a Machine without volumes moves by `skein machines clone`"
+    )]
+    NoVolumeToMove(MachineId, NodeName),
     #[error("{0} does not answer, so its volumes can't be read")]
     SourceAway(NodeName),
     #[error("until every node is upgraded, {0} has to be drained for a move; see `skein node drain {0}`")]
@@ -122,6 +126,10 @@ pub enum RolloutError {
         "Machine {0} uses a directory or a user of its server; fork its volume with `skein volumes fork`, and deploy again"
     )]
     Immovable(MachineId),
+    #[error("Machine {0} has got the volume {1} just as its move began; repeat the command")]
+    MountedDuringMove(MachineId, VolumeId),
+    #[error("Machine {0} has got other volumes during the move; repeat the command")]
+    RemountedDuringMove(MachineId),
     #[error("Machine {0} was started during the move, so the copy may lack data")]
     StartedDuringMove(MachineId),
     #[error(

@@ -14,6 +14,9 @@ use tokio::sync::watch;
 use crate::inventory::KnownVolume;
 use crate::placement::KnownNode;
 
+/// The time without a network that the copy of a move outlasts, as do the streams of a link.
+pub const OUTAGE_TIME: Duration = Duration::from_secs(60);
+
 /// Each has the message of the node that was asked.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum FleetError {
@@ -44,6 +47,8 @@ impl<T, F: Future<Output = Result<T, FleetError>> + Send> Reply<T> for F {}
 /// A new Machine, or a new configuration of one.
 #[derive(Debug, Clone)]
 pub struct Launch {
+    /// Only for a new Machine. Its node makes one up if this is empty.
+    pub name: String,
     pub config: MachineConfig,
     /// Whether the operator vouches for the configuration.
     pub by_operator: bool,
@@ -51,6 +56,13 @@ pub struct Launch {
     /// An update never lifts a cordon.
     pub is_cordoned: bool,
     pub drain: Option<Duration>,
+}
+
+impl Launch {
+    /// For a Machine that starts and takes requests.
+    pub fn new(config: MachineConfig, by_operator: bool) -> Self {
+        Self { name: String::new(), config, by_operator, starts: true, is_cordoned: false, drain: None }
+    }
 }
 
 /// `drain` is the time for requests in flight, if that is longer than the Machine's `kill_timeout`.
@@ -164,6 +176,8 @@ pub trait Host: Clone + Send + Sync + 'static {
     fn send_ahead(&self, from: &VolumeId, to: &VolumeId, node: &NodeName) -> impl Reply<()>;
     /// Gives the original of a move the files that its copy has now.
     fn copy_back(&self, original: &VolumeId, copy: &VolumeId) -> impl Reply<()>;
+    /// The volume's node refuses this while a Machine has the volume.
+    fn destroy_volume(&self, fleet: &Self::Fleet, id: &VolumeId) -> impl Reply<()>;
     fn lift_hold(&self, machine: MachineId);
     fn perform(&self, local_task: LocalTask) -> impl Reply<()>;
 

@@ -186,6 +186,12 @@ pub(crate) fn condition(machine: &MachineJson, now_ms: u64) -> Condition {
     }
 }
 
+/// Whether the last process has ended although nobody has stopped it, and its restart policy starts no other.
+pub(crate) fn has_ended_by_itself(machine: &MachineJson) -> bool {
+    matches!(machine.state, State::Stopped | State::Destroying | State::Destroyed)
+        && exits(machine).first().is_some_and(|exit| !exit.restarts)
+}
+
 /// A number that changes with each start: its time on the Machine's node, or 0 before the first.
 pub(crate) fn run_of(machine: &MachineJson) -> u64 {
     machine.events.iter().find(|event| event.status == "starting").map_or(0, |event| event.timestamp)

@@ -18,6 +18,8 @@ pub struct KnownVolume {
     pub node: NodeName,
     /// Those from before its moves, which earlier releases have recorded.
     pub earlier_ids: Vec<VolumeId>,
+    /// The volume that it was restored from, or stands in for.
+    pub original: Option<VolumeId>,
 }
 
 impl KnownVolume {
@@ -28,6 +30,9 @@ impl KnownVolume {
                 id: volume.id.clone(),
                 name: volume.name.to_string(),
                 earlier_ids: facts.ids_of_volume(&volume.id).skip(1).cloned().collect(),
+                original: facts
+                    .replacement(&volume.id)
+                    .map(|known| facts.present_id(&known.original).clone()),
                 node: facts.node(volume.node)?.name.clone(),
             })
         });
@@ -86,6 +91,12 @@ impl Inventory {
             .find(|volume| volume.earlier_ids.contains(id))
             .map_or(id, |volume| &volume.id)
             .clone()
+    }
+
+    /// The node of each standby for this Machine.
+    pub(crate) fn standby_nodes(&self, id: MachineId) -> Vec<NodeName> {
+        let standbys = self.machines.iter().filter(|seen| seen.watched.contains(&id));
+        standbys.map(|seen| seen.actual.node.clone()).collect()
     }
 
     pub(crate) fn node(&self, name: &NodeName) -> Option<&KnownNode> {

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use skein_api_types::machines::UNREACHABLE;
 use skein_api_types::releases::{Assignment, Condition, Group, Process, Target};
+use skein_model::MachineId;
 use skein_model::machine::{
     DIRECTORY_KEY, EXTERNAL_KEY, MachineConfig, MachineJson, MachineMount, MachineState, PROCESS_GROUP_KEY,
     RELEASE_KEY, ROLE_KEY,
@@ -91,6 +92,18 @@ pub(crate) fn can_double(group: &Group) -> bool {
         && !group.config.metadata.contains_key(EXTERNAL_KEY)
 }
 
+/// The key of a standby's metadata that names the present successor of a watched Machine. The release that has made it is
+/// not kept for ever.
+pub(crate) fn successor_key(watched: MachineId) -> String {
+    format!("skein_successor_of_{watched}")
+}
+
+/// The Machines that a standby knows in place of those in its configuration.
+pub fn watched_machines(standby: &MachineConfig) -> Vec<MachineId> {
+    let known = |watched| standby.metadata.get(&successor_key(watched)).and_then(|id| id.parse().ok());
+    standby.standbys().into_iter().map(|watched| known(watched).unwrap_or(watched)).collect()
+}
+
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ObservedMachine {
     /// What it is now. A Machine does not tell the version of its secrets.
@@ -104,6 +117,8 @@ pub struct ObservedMachine {
     pub is_privileged: bool,
     /// A release creates Machines with a cordon, which makes no event.
     pub was_cordoned_by_call: bool,
+    /// The Machines that it is a standby for.
+    pub watched: Vec<MachineId>,
 }
 
 impl ObservedMachine {
@@ -133,6 +148,7 @@ impl ObservedMachine {
             has_listened: machine.start_ms > 0 || !is_reachable,
             is_privileged: is_privileged(config),
             was_cordoned_by_call: machine.events.iter().any(|event| event.kind == "cordon"),
+            watched: watched_machines(config),
         })
     }
 

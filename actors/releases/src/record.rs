@@ -17,7 +17,7 @@ use crate::inventory::Inventory;
 use crate::machine::{Role, exists};
 use crate::placement::place_command;
 use crate::remembered::missing;
-use crate::{edits, target};
+use crate::{edits, succession, target};
 
 /// What a caller asks for.
 pub struct Request {
@@ -86,6 +86,7 @@ impl AppReport {
         };
         let is_tenant = facts.app(app).is_none_or(|app| facts.is_tenant(app.org));
         edits::record(&mut target, &history, &inventory, &self.listed, is_tenant);
+        succession::record(&mut target, facts, app);
         if !target.edits.is_empty() && encode(&target).len() > MAX_RELEASE_BYTES {
             target.edits.clear();
             target.notes.push("warning: the changes that were made by hand are too large to be recorded, so they end with this release even if it fails".to_owned());

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use skein_api_types::machines::UNREACHABLE;
 use skein_api_types::releases::{Assignment, LostVolumeJson, MissingJson, Target, find};
 use skein_clock as clock;
-use skein_model::facts::{Facts, Node, PLACEMENT_LEVEL, Release, ReleasedMachine};
+use skein_model::facts::{Facts, Node, PLACEMENT_LEVEL, Release, ReleasedMachine, Volume};
 use skein_model::machine::{MachineJson, MachineState};
 use skein_model::{AppId, MachineId, NodeNumber};
 
@@ -121,6 +121,7 @@ pub fn missing(facts: &Facts, app: AppId) -> Result<MissingJson, UnreadableRelea
             node: node.map(|node| node.name.clone()),
             region: node.map(|node| node.region.to_string()),
             is_kept: true,
+            has_no_backup: is_newer_than_backups(facts, volume),
         });
     }
     for Assignment { volumes, node, region, .. } in &missing.machines {
@@ -131,8 +132,20 @@ pub fn missing(facts: &Facts, app: AppId) -> Result<MissingJson, UnreadableRelea
                 node: Some(node.clone()),
                 region: Some(region.clone()),
                 is_kept: false,
+                has_no_backup: false,
             });
         }
     }
     Ok(missing)
+}
+
+/// A backup that has failed may have the volume, and so may an earlier store.
+fn is_newer_than_backups(facts: &Facts, volume: &Volume) -> bool {
+    let was_moved = facts.ids_of_volume(&volume.id).nth(1).is_some();
+    !was_moved
+        && facts.backup_plan().is_some_and(|plan| {
+            let times =
+                [Some(plan.since_ms), plan.complete_ms, plan.failure.as_ref().map(|(at_ms, _)| *at_ms)];
+            times.into_iter().flatten().all(|at_ms| at_ms < volume.created_ms)
+        })
 }

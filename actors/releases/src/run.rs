@@ -6,5 +6,6 @@ mod stages;
 mod steps;
 mod watch;
 
+pub(crate) use self::context::retry;
 pub use self::context::{Report, Run};
 pub use self::watch::PULL_NOTE;

@@ -156,6 +156,10 @@ impl Control {
         // A node that continues a release may repeat a call that is still under way.
         let _id_guard;
         if let Some(id) = id {
+            // The successor of a move or a restore must know its host name and its policies before it starts.
+            if !config.mounts.is_empty() {
+                self.node().cluster_store.catch_up().await?;
+            }
             _id_guard = self.name_locks.lock((app.id, id.to_string())).await;
             if machines.app_of(id).is_some_and(|(owner, _)| owner == app.id) {
                 return Ok(CreatedMachine { machine: machines.get(id)?, nonce: None });

@@ -48,10 +48,18 @@ impl LocalMachine {
         &self.control.node().machines
     }
 
-    /// For a change, which another caller's lease forbids.
+    /// For a change, which another caller's lease forbids, and so does a move.
     fn unleased(&self) -> Result<&Machines, ControlError> {
         self.control.check_lease(&self.call, self.id)?;
+        self.check_not_moving()?;
         Ok(self.machines())
+    }
+
+    fn check_not_moving(&self) -> Result<(), MachineError> {
+        if self.call.caller.release.is_some() {
+            return Ok(());
+        }
+        self.control.check_reservation(self.app.id, |reservation| reservation.check_machine(self.id))
     }
 
     pub fn get(&self) -> Result<MachineJson, ControlError> {
@@ -156,6 +164,10 @@ impl LocalMachine {
     }
 
     pub async fn cordon(&self) -> Result<(), ControlError> {
+        // From its cordon on, a move relies on this node to refuse other callers.
+        if self.call.caller.release.is_some() && !self.get()?.config.mounts.is_empty() {
+            self.control.node().cluster_store.catch_up().await?;
+        }
         Ok(self.unleased()?.cordon(self.id).await?)
     }
 
@@ -181,6 +193,10 @@ impl LocalMachine {
         changes: BTreeMap<String, Option<String>>,
         expected_version: Option<String>,
     ) -> Result<(), ControlError> {
+        // A program may state its role while it stops or starts for a move.
+        if self.call.from_machine != Some(self.id) {
+            self.check_not_moving()?;
+        }
         // By such a key, a program could leave a policy that restricts it, or join one that allows more.
         if let Some(app) = self.call.caller.machine_app {
             for policy in self.control.facts().policies_of(app) {

@@ -89,6 +89,15 @@ impl RemoteMachine {
 
     async fn defer_update(&self, mut body: UpdateMachine, known: &MachineJson) -> Result<(), ControlError> {
         let Self { peer: Peer { control, node }, call, app, id } = self;
+        control.check_reservation(app.id, |reservation| reservation.check_machine(*id))?;
+        // The update would replace that work, and leave the Machine cordoned.
+        let resumes = |deferred: &Arc<Deferred>| {
+            deferred.machine == *id && matches!(deferred.work, Work::Resume { .. })
+        };
+        if control.facts().deferred_for(*node).any(resumes) {
+            return Err(SilenceError::Dead(self.peer.label()).into());
+        }
+
         let mut config = take_config(&mut body)?;
         ImageRequest { control, call, app }.pin(&mut config, Some(&known.config)).await?;
         control.check_public_ports(app.id, &config)?;

@@ -88,6 +88,10 @@ impl NodeFleet {
         Ok(())
     }
 
+    pub(super) async fn destroy_volume(&self, id: &VolumeId) -> Result<(), ControlError> {
+        Box::pin(self.control.destroy_volume(&self.call(true)?, &*self.app()?, id.as_str())).await.map(drop)
+    }
+
     pub(super) async fn copy_volume(
         &self,
         from: &VolumeId,
@@ -162,6 +166,7 @@ impl Fleet for NodeFleet {
         let app = self.app()?;
         self.audience(|audience| audience.creators.insert(node));
         let body = CreateMachine {
+            name: Some(launch.name),
             config: Some(launch.config),
             skip_launch: !launch.starts,
             skip_service_registration: launch.is_cordoned,

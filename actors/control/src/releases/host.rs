@@ -106,6 +106,10 @@ impl Host for NodeHost {
         Ok(self.control.node().backups.copy_back(original, copy).await.map_err(ControlError::from)?)
     }
 
+    async fn destroy_volume(&self, fleet: &NodeFleet, id: &VolumeId) -> Result<(), FleetError> {
+        Ok(fleet.destroy_volume(id).await?)
+    }
+
     fn lift_hold(&self, machine: MachineId) {
         self.control.node().machines.lift_hold(machine);
     }

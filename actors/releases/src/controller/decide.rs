@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use skein_model::facts::{Facts, RELEASES_LEVEL};
+use skein_model::facts::{Deferred, Facts, RELEASES_LEVEL, Work};
 use skein_model::machine::{MachineJson, MachineState};
 use skein_model::{AppId, MachineId, NodeNumber};
 
@@ -14,8 +14,9 @@ use super::holds::{self, Hold};
 use super::missed::OwnMachines;
 use super::standby::{self, Failure};
 use crate::fleet::{LocalStatus, LocalTask};
-use crate::health::run_of;
-use crate::machine::exists;
+use crate::health::{has_ended_by_itself, run_of};
+use crate::machine::{exists, successor_key, watched_machines};
+use crate::reservation::Reservation;
 
 /// A last start that is further ahead than this was recorded by a wrong clock, so its true time is unknown.
 const CLOCK_TOLERANCE_MS: u64 = 300_000;
@@ -56,8 +57,10 @@ pub(crate) fn decide(situation: &ControllerInput<'_>, machines: Vec<(AppId, Mach
                 Action::LocalTask(LocalTask::DestroyOrphan(machine.id)),
             );
         } else {
-            decision.add_standby(situation, app, &machine);
-            decision.add_schedule(local_status.now_ms, &machine);
+            if !is_paused_by_move(facts, app, &machine) {
+                decision.add_standby(situation, app, &machine);
+                decision.add_schedule(local_status.now_ms, &machine);
+            }
             apps.entry(app).or_default().push(machine);
         }
     }
@@ -71,10 +74,13 @@ pub(crate) fn decide(situation: &ControllerInput<'_>, machines: Vec<(AppId, Mach
         );
     }
     for deferred in facts.deferred_for(node) {
-        decision.actions.insert(
-            Subject::Machine(deferred.machine),
-            Action::LocalTask(LocalTask::Deferred(Arc::clone(deferred))),
-        );
+        let machine = apps.get(&deferred.app).into_iter().flatten().find(|own| own.id == deferred.machine);
+        let mut deferred = Deferred::clone(deferred);
+        // The order to stop may not have arrived.
+        if let Work::Resume { starts, .. } = &mut deferred.work {
+            *starts &= !machine.is_some_and(has_ended_by_itself);
+        }
+        decision.add_task(deferred.machine, LocalTask::Deferred(Arc::new(deferred)));
     }
     if has_caught_up && local_status.trusts_cluster_store && facts.level() >= RELEASES_LEVEL {
         decision.add_missed(situation, apps);
@@ -133,24 +139,31 @@ impl Decision {
     fn add_standby(&mut self, situation: &ControllerInput<'_>, app: AppId, machine: &MachineJson) {
         let ControllerInput { facts, local_status, uptime, failures, .. } = *situation;
         let mut silent = Vec::new();
-        for watched in machine.config.standbys() {
+        let mut replaced = None;
+        for (watched, known) in machine.config.standbys().into_iter().zip(watched_machines(&machine.config)) {
             self.has_timers = true;
-            let known = standby::known_id(machine, watched);
             let hosts = standby::silent_hosts(known, app, facts, local_status);
             let seen = local_status.cluster_view.machine(known);
             if hosts.is_empty() && seen.is_some_and(|seen| !seen.record.state.is_final()) {
                 continue;
             }
             // The controller reports releases that can't be read. They must not keep a standby down.
-            let present = standby::present_id(known, app, facts).unwrap_or(known);
-            if present != known {
-                let key = standby::successor_key(watched);
-                return self.add_task(
-                    machine.id,
-                    LocalTask::SetMetadata { machine: machine.id, key, value: present.to_string() },
-                );
+            match standby::successor(known, app, facts).unwrap_or_default() {
+                Some(successor) => replaced = Some((watched, successor)),
+                None => silent.extend(hosts.into_iter().chain(standby::lost_host(known, app, facts))),
             }
-            silent.extend(hosts);
+        }
+
+        if let Some((watched, successor)) = replaced {
+            // It stops first, since the new metadata ends this decision.
+            let runs = !is_resting(machine) && machine.state != MachineState::Stopping;
+            let local_task = if runs && successor.ends_failure && silent.is_empty() {
+                LocalTask::Stop(machine.id)
+            } else {
+                let key = successor_key(watched);
+                LocalTask::SetMetadata { machine: machine.id, key, value: successor.id.to_string() }
+            };
+            return self.add_task(machine.id, local_task);
         }
         if silent.is_empty() {
             return;
@@ -176,6 +189,12 @@ impl Decision {
             self.add_task(machine.id, LocalTask::Start(machine.id));
         }
     }
+}
+
+fn is_paused_by_move(facts: &Facts, app: AppId, machine: &MachineJson) -> bool {
+    // The controller reports releases that can't be read.
+    !machine.config.mounts.is_empty()
+        && Reservation::of(facts, app).is_ok_and(|reservation| reservation.check_machine(machine.id).is_err())
 }
 
 fn is_resting(machine: &MachineJson) -> bool {

@@ -31,11 +31,11 @@ impl OwnMachines<'_> {
 
     pub(super) fn restart(&self, due: DueRestart) -> Result<Action, UnreadableRelease> {
         let history = History::of(self.facts, self.app)?;
-        // A move that was undone without this node has left its Machine stopped and cordoned. A Machine can restart during
-        // a long copy, so only older moves are told apart by the run.
+        // Below format level 6, a move that was undone without this node leaves its Machine to this restart. A Machine can
+        // restart during a long copy, so only older moves are told apart by the run.
         let move_of = |seen: &ObservedMachine| {
             history.0.iter().rev().enumerate().find_map(|(age, entry)| {
-                let moved = entry.target.moved.as_ref()?.machine?;
+                let moved = entry.target.moved.as_ref().filter(|moved| !moved.inherits)?.machine?;
                 (moved.id == seen.actual.id && (age == 0 || moved.process.run == seen.process.run))
                     .then_some(moved)
             })

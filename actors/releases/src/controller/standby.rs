@@ -6,11 +6,10 @@
 use std::time::Duration;
 
 use skein_model::facts::Facts;
-use skein_model::machine::MachineJson;
 use skein_model::{AppId, MachineId, NodeNumber};
 
 use crate::fleet::LocalStatus;
-use crate::history::{History, UnreadableRelease};
+use crate::history::{Entry, History, UnreadableRelease};
 
 const CONFIRMATION_TIME: Duration = Duration::from_secs(5);
 /// The cluster store confirms a node every 3 s. After a longer gap than this, the time begins anew.
@@ -68,30 +67,35 @@ pub(super) fn silent_hosts(
     }
 }
 
-/// The key of a standby's metadata that names the present successor of a watched Machine. The release that has made it is
-/// not kept for ever.
-pub(super) fn successor_key(watched: MachineId) -> String {
-    format!("skein_successor_of_{watched}")
+/// The removed node of a Machine that is missing.
+pub(super) fn lost_host(id: MachineId, app: AppId, facts: &Facts) -> Option<NodeNumber> {
+    let node = facts.latest_release(app)?.machines.get(&id)?.node;
+    facts.removed_node(node).map(|removed| removed.number)
 }
 
-/// The Machine that the standby knows in place of `watched`.
-pub(super) fn known_id(standby: &MachineJson, watched: MachineId) -> MachineId {
-    let successor = standby.config.metadata.get(&successor_key(watched));
-    successor.map_or(watched, |id| id.parse().unwrap_or(watched))
+/// The Machine that stands in the place of another.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Successor {
+    pub(super) id: MachineId,
+    /// Whether it has replaced a Machine that was missing.
+    pub(super) ends_failure: bool,
 }
 
 /// Follows a Machine through the moves and replacements of the releases that are kept.
-pub(super) fn present_id(
+pub(super) fn successor(
     mut id: MachineId,
     app: AppId,
     facts: &Facts,
-) -> Result<MachineId, UnreadableRelease> {
-    for entry in History::of(facts, app)?.0.iter().filter(|entry| entry.is_complete()) {
-        let moved =
-            entry.target.moved.as_ref().and_then(|moved| moved.machine).filter(|moved| moved.id == id);
-        id = moved.map(|moved| moved.successor).or(entry.target.successors.get(&id).copied()).unwrap_or(id);
+) -> Result<Option<Successor>, UnreadableRelease> {
+    let watched = id;
+    let mut ends_failure = false;
+    for Entry { target, .. } in History::of(facts, app)?.0.iter().filter(|entry| entry.is_complete()) {
+        let moved = target.moved.as_ref().and_then(|moved| moved.machine).filter(|moved| moved.id == id);
+        let replacement = target.successors.get(&id).copied();
+        ends_failure |= replacement.is_some() && target.settled.contains(&id);
+        id = moved.map(|moved| moved.successor).or(replacement).unwrap_or(id);
     }
-    Ok(id)
+    Ok((id != watched).then_some(Successor { id, ends_failure }))
 }
 
 #[cfg(test)]

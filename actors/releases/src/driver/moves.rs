@@ -1,8 +1,12 @@
 //! Moves volumes to another node. They and their Machine get successors with new ids.
 //!
 //! The Machine serves until its volumes are nearly copied. The successor starts only after the release is committed,
-//! because its volumes may take writes from then on. The move is then undone only with these writes copied back.
+//! because its volumes may take writes from then on. The move is then undone only with these writes copied back. Others
+//! keep out by the [`Reservation`](crate::Reservation).
 
+mod pause;
+
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use skein_api_types::releases::{Move, MovedMachine};
@@ -12,10 +16,11 @@ use skein_model::{AppId, MachineId, NodeName, VolumeId};
 use tokio::time::sleep;
 
 use super::journal::Journal;
-use crate::error::{RolloutError, TargetError};
-use crate::fleet::{Fleet as _, FleetError, Host, Launch, Order};
+use crate::error::RolloutError;
+use crate::fleet::{FleetError, Host, Launch, OUTAGE_TIME, Order};
 use crate::health::run_of;
-use crate::run::Run;
+use crate::reservation::LAST_ROUND;
+use crate::run::{Run, retry};
 
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// These lines of the log tell a node that continues the release what is decided.
@@ -44,23 +49,77 @@ fn stop_line(original: &MachineJson) -> String {
     format!("Machine {} is stopped for the last changes, after its run {}", original.id, run_of(original))
 }
 
+pub(super) async fn record_successor(
+    host: &impl Host,
+    app: AppId,
+    original: MachineId,
+    successor: MachineId,
+    node: &NodeName,
+) -> Result<(), RolloutError> {
+    let number = host.current_facts().node_named(node).map(|known| known.number);
+    let node = number.ok_or_else(|| RolloutError::NodeRemoved(node.clone()))?;
+    Ok(retry(|| host.propose(Command::RecordSuccessor { app, original, successor, node })).await?)
+}
+
 impl<H: Host> VolumeMover<'_, H> {
+    /// Whether a node that takes the release over can go on with the copy.
+    pub(super) fn can_continue(&self) -> bool {
+        self.moved.inherits && !self.has_recorded(LAST_ROUND)
+    }
+
     pub(super) async fn copy(&self) -> Result<(), RolloutError> {
-        let Self { run, moved: Move { from, to, machine, .. }, .. } = self;
-        let copying = async {
-            let Some(machine) = machine else { return self.copy_volumes().await };
+        let Self { run, moved: Move { from, to, inherits, .. }, .. } = self;
+        // The first rounds can take hours, and the app serves meanwhile.
+        let patience = if *inherits { OUTAGE_TIME } else { Duration::ZERO };
+        run.unless_away_for(patience, from, run.unless_away_for(patience, to, self.copy_ahead())).await?;
+        run.unless_away(from, run.unless_away(to, self.copy_rest())).await
+    }
+
+    async fn copy_ahead(&self) -> Result<(), RolloutError> {
+        let Self { run, moved: Move { from, to, machine, inherits, .. }, .. } = self;
+        if let Some(machine) = machine {
             check_movable(&run.machine(machine.id, from).await?)?;
+            // Long before the pause, so that edges know to hold requests then.
+            if *inherits {
+                record_successor(self.host, self.app, machine.id, machine.successor, to).await?;
+            }
+        }
+        if machine.is_some() || self.is_upgraded() {
             self.send_ahead().await?;
-            self.prevent_autostart(machine.id).await?;
-            run.stop(machine.id, from, None).await?;
-            let stopped = run.machine(machine.id, from).await?;
-            let line = stop_line(&stopped);
-            let ((), copied) = tokio::join!(biased; self.record(&line), self.copy_volumes());
-            copied?;
-            self.create_successor(&stopped, machine).await?;
-            self.check_still_stopped(machine.id).await
+        }
+        Ok(())
+    }
+
+    async fn copy_rest(&self) -> Result<(), RolloutError> {
+        let Self { run, moved: Move { from, machine, copies, .. }, .. } = self;
+        self.record(LAST_ROUND).await;
+        let Some(machine) = machine else {
+            // By now their node knows the reservation, so no further Machine gets them.
+            for original in copies.keys() {
+                if let Some(holder) = self.holder(original).await? {
+                    return Err(RolloutError::MountedDuringMove(holder, original.clone()));
+                }
+            }
+            return self.copy_volumes().await;
         };
-        run.unless_away(from, run.unless_away(to, copying)).await
+
+        let stopped = self.pause(machine).await?;
+        // Its user may have given it other volumes while it ran.
+        let mounted = BTreeSet::from_iter(stopped.config.mounts.iter().map(|mount| mount.volume.as_str()));
+        if !mounted.into_iter().eq(copies.keys().map(VolumeId::as_str)) {
+            return Err(RolloutError::RemountedDuringMove(machine.id));
+        }
+
+        let line = stop_line(&stopped);
+        let ((), copied) = tokio::join!(biased; self.record(&line), self.copy_volumes());
+        copied?;
+        self.create_successor(&run.machine(machine.id, from).await?, machine).await?;
+        self.check_still_stopped(machine.id).await
+    }
+
+    async fn holder(&self, volume: &VolumeId) -> Result<Option<MachineId>, RolloutError> {
+        let machines = self.run.survey().await?.inventory.machines;
+        Ok(machines.iter().find(|seen| seen.actual.has_volume(volume)).map(|seen| seen.actual.id))
     }
 
     fn is_upgraded(&self) -> bool {
@@ -78,17 +137,6 @@ impl<H: Host> VolumeMover<'_, H> {
             }
         }
         Ok(())
-    }
-
-    /// A node of an earlier version that undoes the move would not lift a cordon, so beside such nodes a drain is needed.
-    async fn prevent_autostart(&self, original: MachineId) -> Result<(), RolloutError> {
-        let from = &self.moved.from;
-        if self.is_upgraded() {
-            return Ok(self.run.order(original, from, Order::Cordon).await?);
-        }
-        let is_drained =
-            self.run.fleet.nodes().await?.iter().any(|node| node.name == *from && node.is_draining);
-        if is_drained { Ok(()) } else { Err(TargetError::NotDrained(from.clone()).into()) }
     }
 
     async fn copy_volumes(&self) -> Result<(), RolloutError> {
@@ -111,11 +159,22 @@ impl<H: Host> VolumeMover<'_, H> {
                 mount.volume = copy.to_string();
             }
         }
-        let launch = Launch { config, by_operator: true, starts: false, is_cordoned: true, drain: None };
-        let created = self.run.create_machine(machine.successor, &self.moved.to, &launch).await;
-        created
-            .map(drop)
-            .map_err(RolloutError::of_step(format!("make the successor of Machine {}", machine.id)))
+        let takes_requests = self.service(machine).takes_requests;
+        let launch = Launch {
+            name: original.name.clone(),
+            starts: false,
+            is_cordoned: takes_requests,
+            ..Launch::new(config, true)
+        };
+        let creating = async {
+            self.run.create_machine(machine.successor, &self.moved.to, &launch).await?;
+            // Only a cordon with an event counts as the user's.
+            if !takes_requests {
+                self.run.order(machine.successor, &self.moved.to, Order::Cordon).await?;
+            }
+            Ok(())
+        };
+        creating.await.map_err(RolloutError::of_step(format!("make the successor of Machine {}", machine.id)))
     }
 
     async fn check_still_stopped(&self, id: MachineId) -> Result<(), RolloutError> {
@@ -184,14 +243,12 @@ impl<H: Host> VolumeMover<'_, H> {
         let Self { run, moved: Move { from, to, .. }, .. } = self;
         let trying = async {
             self.put_in_service(machine.successor, to, machine).await?;
-            if machine.process.condition.is_asleep() {
-                Ok(())
-            } else {
-                run.verify(machine.successor, to).await
-            }
+            if self.service(machine).runs { run.verify(machine.successor, to).await } else { Ok(()) }
         };
         let failure = match trying.await {
             Ok(()) => return Ok(None),
+            // Nobody else could destroy it, so it is a job with `auto_destroy` that has ended.
+            Err(RolloutError::Fleet(FleetError::NotFound(_))) if self.moved.inherits => return Ok(None),
             Err(error @ (RolloutError::NodeAway(_) | RolloutError::Fleet(FleetError::Unavailable(_)))) => {
                 return Err(error);
             }
@@ -222,27 +279,8 @@ impl<H: Host> VolumeMover<'_, H> {
         Ok(())
     }
 
-    /// Gives a Machine the state that the original had before the move.
-    async fn put_in_service(
-        &self,
-        id: MachineId,
-        node: &NodeName,
-        before: &MovedMachine,
-    ) -> Result<(), RolloutError> {
-        if !before.process.condition.is_asleep() {
-            if self.run.machine(id, node).await?.state == MachineState::Stopping {
-                self.run.stop(id, node, None).await?;
-            }
-            self.run.order(id, node, Order::Start).await?;
-        }
-        if before.takes_requests {
-            self.run.order(id, node, Order::Uncordon).await?;
-        }
-        Ok(())
-    }
-
     async fn retire_originals(&self) -> Result<MoveEnd, RolloutError> {
-        let Self { run, moved: Move { from, to, machine, copies }, .. } = self;
+        let Self { run, moved: Move { from, to, machine, copies, .. }, .. } = self;
         if let Some(machine) = machine {
             match run.unless_away(from, self.check_still_stopped(machine.id)).await {
                 Ok(()) | Err(RolloutError::NodeAway(_) | RolloutError::Fleet(FleetError::NotFound(_))) => {}
@@ -252,46 +290,78 @@ impl<H: Host> VolumeMover<'_, H> {
                 }
                 Err(error) => return Err(error),
             }
+            // Edges hold requests until the original is gone.
+            run.spread().await;
             run.destroy(machine.id, from).await?;
+            self.retire(machine.id).await?;
             run.note(format!("Machine {} is now {} on {to}", machine.id, machine.successor));
         }
-        if self.has_recorded(ORIGINALS_STAY) {
-            return Ok(MoveEnd::BothStay(RolloutError::BothVolumesStay(self.pairs())));
-        }
+
         for (original, copy) in copies {
+            if self.has_recorded(ORIGINALS_STAY) {
+                break;
+            }
             if self.is_upgraded() {
                 self.host.propose(Command::RecordMove { from: original.clone(), to: copy.clone() }).await?;
             }
-            self.destroy_volume(original).await?;
-            run.note(format!("volume {original} is now {copy} on {to}"));
+            if self.destroy_volume(original, from).await? {
+                run.note(format!("volume {original} is now {copy} on {to}"));
+            } else {
+                self.record(ORIGINALS_STAY).await;
+            }
+        }
+        if self.has_recorded(ORIGINALS_STAY) {
+            return Ok(MoveEnd::BothStay(RolloutError::BothVolumesStay(self.pairs())));
         }
         run.spread().await;
         Ok(MoveEnd::Moved)
     }
 
-    /// Returns whether the original Machine is left to its node, which is unreachable.
+    /// Returns whether the original Machine is left to a restart by its node, which is unreachable.
     pub(super) async fn undo(&self) -> Result<bool, RolloutError> {
-        let Self { run, moved: Move { from, to, machine, copies }, .. } = self;
+        let Self { run, moved: Move { to, machine, copies, .. }, .. } = self;
+        let mut is_left = false;
         if let Some(machine) = machine {
             run.destroy(machine.successor, to).await?;
+            is_left = self.resume(machine).await?;
+            self.retire(machine.successor).await?;
         }
+
         for copy in copies.values() {
-            self.destroy_volume(copy).await?;
+            self.destroy_volume(copy, to).await?;
+            // A restore would miss it in the backups.
+            if self.host.current_facts().lost_volume(copy).is_some() {
+                self.host.propose(Command::ForgetLostVolume { id: copy.clone() }).await?;
+            }
         }
-        let Some(machine) = machine else { return Ok(false) };
-        match run.unless_away(from, self.put_in_service(machine.id, from, machine)).await {
-            Err(RolloutError::NodeAway(_)) => Ok(true),
-            Err(RolloutError::Fleet(FleetError::NotFound(_))) => Ok(false),
-            result => result.map(|()| false),
-        }
+        Ok(is_left)
     }
 
-    /// Its node keeps the files for as long as a Machine has them.
-    async fn destroy_volume(&self, id: &VolumeId) -> Result<(), FleetError> {
-        let Some(volume) = self.host.current_facts().volume(id).cloned() else { return Ok(()) };
-        self.host
-            .propose(Command::PutVolume { volume: Volume { is_destroyed: true, ..Volume::clone(&volume) } })
-            .await
+    async fn retire(&self, machine: MachineId) -> Result<(), FleetError> {
+        if self.moved.inherits { self.host.propose(Command::RetireMachine { machine }).await } else { Ok(()) }
+    }
+
+    /// Returns `false` if the volume stays, because a Machine has it. A node that is unreachable makes that check before
+    /// it removes the files.
+    async fn destroy_volume(&self, id: &VolumeId, node: &NodeName) -> Result<bool, RolloutError> {
+        let Some(volume) = self.host.current_facts().volume(id).cloned() else { return Ok(true) };
+        let destroying = async { Ok(self.host.destroy_volume(&self.run.fleet, id).await?) };
+        match self.run.unless_away(node, destroying).await {
+            Ok(()) => Ok(true),
+            // A node that lags does not know a new copy yet.
+            Err(RolloutError::NodeAway(_) | RolloutError::Fleet(FleetError::NotFound(_))) => {
+                if self.host.current_facts().volume(id).is_some() {
+                    let volume = Volume { is_destroyed: true, ..Volume::clone(&volume) };
+                    self.host.propose(Command::PutVolume { volume }).await?;
+                }
+                Ok(true)
+            }
+            Err(error @ RolloutError::Fleet(FleetError::Refused(_))) if self.holder(id).await?.is_some() => {
+                self.run.note(error.to_string());
+                Ok(false)
+            }
+            Err(error) => Err(error),
+        }
     }
 }
 

@@ -1,20 +1,23 @@
 //! One release, from wherever the cluster store says that it is: try it, then commit and finish it, or else undo it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use skein_api_types::releases::{Assignment, Condition, Strategy, Target, find};
 use skein_events::{Event, EventKind, SpanRef};
-use skein_model::facts::{Command, DueRestart, Facts, Release, ReleaseProgress, ReleaseStatus, RolloutPhase};
+use skein_model::facts::{
+    Command, DueRestart, Facts, Release, ReleaseProgress, ReleaseStatus, Replacement, RolloutPhase,
+    SUCCESSORS_LEVEL,
+};
 use skein_model::machine::DIRECTORY_KEY;
 use skein_model::{MachineId, NodeName};
 use ulid::Ulid;
 
 use super::journal::{Journal, insist};
-use super::moves::{MoveEnd, VolumeMover};
+use super::moves::{MoveEnd, VolumeMover, record_successor};
 use super::unlisted::add_unlisted;
 use crate::error::RolloutError;
-use crate::fleet::{Fleet as _, Host};
+use crate::fleet::{Fleet as _, FleetError, Host};
 use crate::history::{Entry, History};
 use crate::record::{AppReport, members};
 use crate::run::Run;
@@ -113,6 +116,7 @@ impl<H: Host> Rollout<'_, H> {
         }
         let Some(mover) = self.mover() else {
             self.run.finish().await?;
+            self.record_replacements().await?;
             return self.end(&self.run, ReleaseStatus::Complete, None).await;
         };
         match Box::pin(mover.finish()).await? {
@@ -147,9 +151,12 @@ impl<H: Host> Rollout<'_, H> {
             self.run.traced("run the release command", self.release_command()).await?;
         }
         if let Some(mover) = self.mover() {
-            self.begin_once("move").await?;
+            if !(self.is_continued() && mover.can_continue()) {
+                self.begin_once("move").await?;
+            }
             self.run.traced("copy the volumes", mover.copy()).await?;
         } else {
+            self.record_successors().await?;
             self.run.roll_out().await?;
         }
         if self.run.target.restart.is_some() {
@@ -157,6 +164,39 @@ impl<H: Host> Rollout<'_, H> {
         }
         if self.phase(&self.host.current_facts()).is_some() {
             insist(self.host, Command::CommitRollout { app, number, driver }).await;
+        }
+        Ok(())
+    }
+
+    /// Gives the Machines of restored volumes the names of the lost ones, before they start.
+    async fn record_successors(&self) -> Result<(), RolloutError> {
+        let target = &self.run.target;
+        for wanted in target.wanted() {
+            if let Some(inheritance) = target.inheritances.get(&wanted.id) {
+                record_successor(self.host, self.release.app, inheritance.original, wanted.id, &wanted.node)
+                    .await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Records what stands in the place of lost Machines and volumes from now on.
+    async fn record_replacements(&self) -> Result<(), RolloutError> {
+        let target = &self.run.target;
+        for inheritance in target.inheritances.values() {
+            self.host.propose(Command::RetireMachine { machine: inheritance.original }).await?;
+        }
+        if self.host.current_facts().level() < SUCCESSORS_LEVEL {
+            return Ok(());
+        }
+
+        for (volume, original) in target.substitutes.clone() {
+            let replacement = Replacement { volume, original, metadata: BTreeMap::new() };
+            match self.host.propose(Command::RecordReplacement { replacement }).await {
+                // Its node was unreachable, or is removed.
+                Ok(()) | Err(FleetError::NotFound(_)) => {}
+                Err(error) => return Err(error.into()),
+            }
         }
         Ok(())
     }
@@ -262,6 +302,12 @@ impl<H: Host> Rollout<'_, H> {
             self.restart_later(is_left.then(|| mover.moved.from.clone()).into_iter().collect()).await?;
         } else {
             undone = Box::pin(run.undo()).await;
+            // After a failure, the successors may still exist.
+            if undone.is_ok() {
+                for &machine in failed.inheritances.keys() {
+                    self.host.propose(Command::RetireMachine { machine }).await?;
+                }
+            }
         }
         if failed.restart.is_some() {
             self.restart_later(run.absent_nodes()).await?;

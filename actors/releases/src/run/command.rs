@@ -117,8 +117,7 @@ impl<F: Fleet> Run<F> {
         planned: Option<CommandMachine>,
     ) -> Result<CommandMachine, RolloutError> {
         let config = self.stamped(&job.config, self.target.version, Role::Command);
-        let launch =
-            Launch { config, by_operator: job.by_operator, starts: true, is_cordoned: false, drain: None };
+        let launch = Launch::new(config, job.by_operator);
         if let Some(machine) = planned {
             retry(|| self.fleet.create(machine.id, &machine.node, launch.clone()))
                 .await

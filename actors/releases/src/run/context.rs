@@ -136,6 +136,16 @@ impl<F: Fleet> Run<F> {
         node: &NodeName,
         work: impl Future<Output = Result<T, RolloutError>>,
     ) -> Result<T, RolloutError> {
+        self.unless_away_for(Duration::ZERO, node, work).await
+    }
+
+    /// The same once that has lasted for `patience`.
+    pub(crate) async fn unless_away_for<T>(
+        &self,
+        patience: Duration,
+        node: &NodeName,
+        work: impl Future<Output = Result<T, RolloutError>>,
+    ) -> Result<T, RolloutError> {
         // A node that can't say has no evidence of a death.
         let is_away = || async {
             self.fleet
@@ -144,7 +154,13 @@ impl<F: Fleet> Run<F> {
                 .is_ok_and(|nodes| !nodes.iter().any(|known| known.name == *node && known.is_alive))
         };
         let until_away = async {
-            while !is_away().await {
+            let mut seen_at = Instant::now();
+            loop {
+                if !is_away().await {
+                    seen_at = Instant::now();
+                } else if seen_at.elapsed() >= patience {
+                    return;
+                }
                 sleep(RETRY_PAUSE).await;
             }
         };
@@ -174,7 +190,7 @@ impl<F: Fleet> Run<F> {
 }
 
 /// For calls that do no harm when they are repeated.
-pub(super) async fn retry<T, R: Reply<T>>(call: impl Fn() -> R) -> Result<T, FleetError> {
+pub(crate) async fn retry<T, R: Reply<T>>(call: impl Fn() -> R) -> Result<T, FleetError> {
     let deadline = Instant::now() + RETRY_TIME;
     loop {
         match Box::pin(call()).await {

@@ -43,7 +43,7 @@ impl<F: Fleet> Run<F> {
                 }
             }
             let by_operator = source.by_operator && edit.by_operator;
-            return Ok(Launch { config, by_operator, starts: true, is_cordoned: false, drain: None });
+            return Ok(Launch::new(config, by_operator));
         }
         let mut config = self.stamped(&source.group.config, source.version, role);
         for mount in &source.group.mounts {
@@ -66,7 +66,7 @@ impl<F: Fleet> Run<F> {
                 ..MachineMount::default()
             });
         }
-        Ok(Launch { config, by_operator: source.by_operator, starts: true, is_cordoned: false, drain: None })
+        Ok(Launch::new(config, source.by_operator))
     }
 
     pub(super) async fn create(
@@ -106,8 +106,12 @@ impl<F: Fleet> Run<F> {
         let Assignment { id, group, node, .. } = &wanted;
         self.unless_away(node, async {
             let starts = !self.target.stopped.contains(id);
-            let launch =
+            let mut launch =
                 Launch { is_cordoned: is_cordoned && starts, starts, ..self.launch(&wanted, role).await? };
+            if let Some(inheritance) = self.target.inheritances.get(id) {
+                launch.name.clone_from(&inheritance.name);
+                launch.config.metadata.extend(inheritance.metadata.clone());
+            }
             let created = self.create_machine(*id, node, &launch).await;
             let machine =
                 created.map_err(RolloutError::of_step(format!("make a {} of group {group}", role.name())))?;

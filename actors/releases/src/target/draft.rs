@@ -89,8 +89,8 @@ pub(super) fn unchecked_target(
             let known = inventory.machines.iter().filter(|seen| seen.is_reachable);
             draft.target.restart = Some(known.map(|seen| (seen.actual.id, seen.process)).collect());
         }
-        Change::Move { from, to } => {
-            draft.target.moved = Some(draft.planned_machines.move_volumes(from, to)?)
+        Change::Move { from, to, machine } => {
+            draft.target.moved = Some(draft.planned_machines.move_volumes(from, to, machine)?)
         }
     }
     Ok(draft.finish(number))
@@ -238,8 +238,23 @@ impl Draft<'_> {
                 self.planned_machines.machines.push(successor);
             }
         }
-        self.planned_machines.machines.push(machine);
-        self.settle_by_additions();
+
+        // A restored volume replaces the Machine that had its original, and no other.
+        let inventory = self.planned_machines.inventory;
+        let originals =
+            Vec::from_iter(volumes.iter().filter_map(|id| inventory.volume(id)?.original.as_ref()));
+        if originals.is_empty() {
+            self.planned_machines.machines.push(machine);
+            self.settle_by_additions();
+        } else {
+            let Target { missing, settled, successors, .. } = &mut self.target;
+            if let Some(lost) = missing.iter().find(|lost| originals.iter().any(|id| lost.has_volume(id))) {
+                settled.insert(lost.id);
+                successors.insert(lost.id, machine.id);
+            }
+            self.settle_by_additions();
+            self.planned_machines.machines.push(machine);
+        }
         check_count(self.planned_machines.machines.len() as u64)
     }
 

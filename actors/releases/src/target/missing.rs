@@ -38,7 +38,14 @@ impl PlannedMachines<'_> {
             if !old.volumes.is_empty() || !source.group.mounts.is_empty() {
                 continue;
             }
-            match self.place((&old.group, source.group), &old.region, source.version, BTreeMap::new()) {
+            let standbys = self.inventory.standby_nodes(old.id);
+            match self.place_apart(
+                (&old.group, source.group),
+                &old.region,
+                source.version,
+                BTreeMap::new(),
+                standbys,
+            ) {
                 Ok(new) => {
                     successors.insert(old.id, new.id);
                     self.machines.retain(|machine| machine.id != old.id);
@@ -73,8 +80,13 @@ pub(super) fn settle_by_additions(target: &mut Target, planned: &[Assignment], m
         // The backups stop keeping a volume once it is restored.
         let awaits_restore =
             |old: &Assignment| missing.volumes.iter().any(|lost| lost.is_kept && old.has_volume(&lost.id));
-        let old = open.min_by_key(|old| (awaits_restore(old), old.region != new.region));
-        target.settled.extend(old.map(|old| old.id));
+        let Some(old) = open.min_by_key(|old| (awaits_restore(old), old.region != new.region)) else {
+            continue;
+        };
+        target.settled.insert(old.id);
+        for (name, volume) in &new.volumes {
+            target.substitutes.extend(old.volumes.get(name).map(|lost| (volume.clone(), lost.clone())));
+        }
     }
 }
 

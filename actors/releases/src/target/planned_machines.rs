@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use skein_api_types::releases::{Assignment, Group, Scope, Strategy, Target};
 use skein_entropy::Entropy;
-use skein_model::{MachineId, ProcessGroup, Random as _, VolumeId};
+use skein_model::{MachineId, NodeName, ProcessGroup, Random as _, VolumeId};
 
 use super::counts::Counts;
 use super::volume_uses::VolumeUses;
@@ -163,6 +163,18 @@ impl<'a> PlannedMachines<'a> {
         version: u32,
         volumes: BTreeMap<String, VolumeId>,
     ) -> Result<Assignment, TargetError> {
+        self.place_apart((name, group), region, version, volumes, Vec::new())
+    }
+
+    /// The same for a Machine that should not fail with the nodes in `avoided`.
+    pub(super) fn place_apart(
+        &mut self,
+        (name, group): (&ProcessGroup, &Group),
+        region: &str,
+        version: u32,
+        volumes: BTreeMap<String, VolumeId>,
+        avoided: Vec<NodeName>,
+    ) -> Result<Assignment, TargetError> {
         let id = self.new_id();
         let is_in_region = |node: &KnownNode| region.is_empty() || node.region == region;
         let named = volumes.values().find_map(|volume| self.inventory.volume(volume));
@@ -172,7 +184,7 @@ impl<'a> PlannedMachines<'a> {
                 let node = self.inventory.node(&volume.node).filter(|node| node.is_alive);
                 node.ok_or_else(|| TargetError::VolumeAway(volume.id.clone(), volume.node.clone()))?
             }
-            None => self.choose_node(region, name, group)?,
+            None => self.choose_node(region, name, group, avoided)?,
         };
         let KnownNode { name: node, region, .. } = node.clone();
         self.nodes.iter_mut().filter(|known| known.name == node).for_each(|known| known.plan(&group.config));
@@ -193,11 +205,12 @@ impl<'a> PlannedMachines<'a> {
         region: &str,
         name: &ProcessGroup,
         group: &Group,
+        avoided: Vec<NodeName>,
     ) -> Result<&KnownNode, TargetError> {
         let siblings = self.machines.iter().filter(|machine| machine.group == *name);
         let needs = Needs {
             region: (!region.is_empty()).then_some(region),
-            siblings: siblings.map(|machine| machine.node.clone()).collect(),
+            siblings: siblings.map(|machine| machine.node.clone()).chain(avoided).collect(),
             ..Needs::of_machine(&group.config, &self.nodes)
         };
         place(&self.nodes, &needs).map_err(TargetError::Placement)

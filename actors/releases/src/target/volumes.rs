@@ -10,6 +10,7 @@ use skein_model::{MachineId, NodeName, ProcessGroup, VolumeId};
 use super::planned_machines::PlannedMachines;
 use crate::error::TargetError;
 use crate::inventory::Inventory;
+use crate::machine::ObservedMachine;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(tag = "change", rename_all = "snake_case")]
@@ -150,12 +151,19 @@ impl PlannedMachines<'_> {
     }
 
     /// Moves the volumes of one Machine on `from`, or else those without a Machine.
-    pub(super) fn move_volumes(&mut self, from: NodeName, to: NodeName) -> Result<Move, TargetError> {
+    pub(super) fn move_volumes(
+        &mut self,
+        from: NodeName,
+        to: NodeName,
+        named: Option<MachineId>,
+    ) -> Result<Move, TargetError> {
         let inventory = self.inventory;
-        let holder = inventory
-            .machines
-            .iter()
-            .find(|seen| seen.actual.node == from && !seen.actual.volumes.is_empty());
+        let holder = inventory.machines.iter().find(|ObservedMachine { actual, .. }| {
+            actual.node == from && !actual.volumes.is_empty() && named.is_none_or(|id| id == actual.id)
+        });
+        if let (Some(id), None) = (named, holder) {
+            return Err(TargetError::NoVolumeToMove(id, from));
+        }
         if !inventory.node(&from).is_some_and(|node| node.is_alive)
             || holder.is_some_and(|holder| !holder.is_reachable)
         {
@@ -178,7 +186,7 @@ impl PlannedMachines<'_> {
         let copies = volumes
             .map(|volume| (volume.id.clone(), VolumeId::generate(inventory.now_ms, &mut self.entropy)))
             .collect();
-        let moved = Move { from, to, copies, machine };
+        let moved = Move { from, to, copies, machine, inherits: false };
         if moved.copies.is_empty() {
             return Err(TargetError::NothingToMove(moved.from));
         }
