@@ -6,10 +6,10 @@ use skein_api_types::backups::{AttachmentJson, RestoreBackup, RestoredJson, Rest
 use skein_clock as clock;
 use skein_entropy::Entropy;
 use skein_model::cluster_view::{ClusterView, MachineView};
-use skein_model::facts::{Command, DISKS_LEVEL, Facts, Volume};
+use skein_model::facts::{Command, DISKS_LEVEL, Facts, Replacement, SUCCESSORS_LEVEL, Volume};
 use skein_model::{MachineId, NodeNumber, VolumeId};
-use skein_releases::Role;
 use skein_releases::placement::{self, KnownNode, Needs};
+use skein_releases::{Role, own_metadata, watched_machines};
 
 use super::search::{Found, Search};
 use crate::cipher::BackupKey;
@@ -25,18 +25,28 @@ struct Place {
     holder: Option<MachineId>,
 }
 
-/// Whether `volume` is the original, an earlier restore of it, or was made for lack of it.
-fn stands_for(volume: &Volume, original: &Volume, now: &Facts, then: &Facts) -> bool {
+/// Whether `volume` is the original, an earlier restore of it, or was accepted for lack of it.
+fn stands_for(volume: &Volume, original: &Volume, now: &Facts) -> bool {
+    // A restore keeps the time of creation, which below format level 6 is its only record.
     let is_twin = |other: &Volume| (&other.name, other.created_ms) == (&volume.name, volume.created_ms);
-    let is_newcomer =
-        volume.name == original.name && !then.volumes_of(original.app).any(|other| is_twin(other));
-    let is_moved_sibling =
-        || now.ids_of_volume(&volume.id).any(|id| *id != original.id && then.volume(id).is_some());
     let id = now.present_id(&original.id);
     match now.volume(id) {
         Some(present) => (is_twin(present) || is_twin(original)) && volume.node == present.node,
-        None => (is_newcomer && !is_moved_sibling()) || (is_twin(original) && now.lost_volume(id).is_none()),
+        None => now.replaces(&volume.id, id) || (is_twin(original) && now.lost_volume(id).is_none()),
     }
+}
+
+/// The node of each standby for the Machine that was lost with these volumes.
+fn standby_nodes(found: &Found, cluster_view: &ClusterView) -> Vec<NodeNumber> {
+    let Some(lost) = &found.lost_machine else { return Vec::new() };
+    let lost = cluster_view.cluster_store.successor_of(lost.id).unwrap_or(lost.id);
+    let machines = cluster_view.apps.get(&found.app.id).into_iter().flat_map(|app| app.machines.values());
+    machines
+        .filter(|machine| {
+            machine.last_config().is_some_and(|config| watched_machines(config).contains(&lost))
+        })
+        .map(|machine| machine.node)
+        .collect()
 }
 
 fn place(
@@ -55,7 +65,7 @@ fn place(
         let mounts = machine.last_config()?.mounts.iter();
         let mut volumes = mounts.filter_map(|mount| now.volume(&mount.volume.parse().ok()?));
         let volume =
-            volumes.find(|volume| volume.app == found.app.id && stands_for(volume, original, now, then))?;
+            volumes.find(|volume| volume.app == found.app.id && stands_for(volume, original, now))?;
         Some((volume.id != *present, machine.node, machine.record.id))
     };
     let machines = live()
@@ -83,7 +93,11 @@ fn place(
         region: (!any_region).then_some(region.as_str()),
         preferred_regions: vec![region.to_string()],
         disk_mb: found.volumes.iter().map(|(_, object)| object.size >> 20).sum(),
-        siblings: namesakes.chain(planned).filter_map(|node| Some(now.node(node)?.name.clone())).collect(),
+        siblings: namesakes
+            .chain(planned)
+            .chain(standby_nodes(found, cluster_view))
+            .filter_map(|node| Some(now.node(node)?.name.clone()))
+            .collect(),
         ..Needs::default()
     };
     let node = placement::place(&nodes, &needs).map_err(|error| {
@@ -119,8 +133,23 @@ impl Backups {
             notes.extend(volumes.left_out.iter().map(|id| format!("{id} is left out, because {app} used another volume in its place; --volume {id} restores it")));
         }
         let mut planned = Vec::new();
+        let mut errors = Vec::new();
         while let Some(id) = wanted.pop_first() {
-            let found = search.find(&id).await?;
+            let Some(found) = search.find(&id).await? else {
+                let mut text = format!("no such backup has a volume {id}; see `skein backup list`");
+                if let Some(lost) = search.facts.lost_volume(&id) {
+                    text += &format!(
+                        ". If {} can't be restored, `skein backup forget {id}` gives it up",
+                        lost.name
+                    );
+                }
+                // The other lost volumes of an app come back all the same.
+                if request.app.is_none() {
+                    return Err(BackupError::Invalid(text));
+                }
+                errors.push(BackupError::Invalid(text));
+                continue;
+            };
             wanted.retain(|id| {
                 found
                     .volumes
@@ -134,7 +163,6 @@ impl Backups {
         }
         let apps = BTreeSet::from_iter(planned.iter().map(|(_, found)| found.app.id)).len();
         let mut restored = RestoredJson { apps, ..RestoredJson::default() };
-        let mut errors = Vec::new();
         for (place, found) in planned {
             errors.extend(self.bring_back(&repositories, &found, place, &mut restored).await.err());
             restored.backup = restored.backup.max(found.backup_id);
@@ -143,6 +171,9 @@ impl Backups {
         restored.volumes = restored.copies.len();
         restored.failures = errors.iter().map(BackupError::to_string).collect();
         match errors.pop() {
+            Some(_) if restored.copies.is_empty() && !errors.is_empty() => {
+                Err(BackupError::Invalid(restored.failures.join("\n")))
+            }
             Some(error) if restored.copies.is_empty() => Err(error),
             Some(_) | None => Ok(restored),
         }
@@ -161,6 +192,7 @@ impl Backups {
             // It keeps its age, by which scaling down chooses, and a later restore knows it.
             let volume = Volume { id: id.clone(), app: found.app.id, node: place.node, ..original.clone() };
             self.add_volume(repositories, found.backup.as_ref(), (&original.id, object), volume).await?;
+            self.record_replacement(found, &id, &original.id).await?;
             restored.copies.push(RestoredVolumeJson {
                 original: original.id.clone(),
                 id: id.clone(),
@@ -179,6 +211,27 @@ impl Backups {
                 self.config.cluster_store.propose(Command::ForgetLostVolume { id }).await?;
             }
         }
+        Ok(())
+    }
+
+    async fn record_replacement(
+        &self,
+        found: &Found,
+        copy: &VolumeId,
+        original: &VolumeId,
+    ) -> Result<(), BackupError> {
+        let facts = self.facts();
+        if facts.level() < SUCCESSORS_LEVEL {
+            return Ok(());
+        }
+        let metadata = match (&found.lost_machine, &found.backup) {
+            (Some(machine), Some(backup)) => own_metadata(&backup.facts, machine.app, &*machine.config()?)
+                .map_err(|error| BackupError::Invalid(error.to_string()))?,
+            _ => BTreeMap::new(),
+        };
+        let replacement =
+            Replacement { volume: copy.clone(), original: facts.present_id(original).clone(), metadata };
+        self.config.cluster_store.propose(Command::RecordReplacement { replacement }).await?;
         Ok(())
     }
 
@@ -206,8 +259,26 @@ impl Backups {
                 release: None,
             }));
             return Ok(serves);
-        } else if self.config.reader.load().machine(machine.id).is_some() {
+        }
+
+        // It returns with the id that it has in the backup, and may have moved since.
+        let last = self.facts().successor_of(machine.id).unwrap_or(machine.id);
+        if [machine.id, last].iter().any(|id| self.config.reader.load().machine(*id).is_some()) {
             return Ok(false);
+        }
+        if self.facts().level() >= SUCCESSORS_LEVEL {
+            let store = &self.config.cluster_store;
+            store
+                .propose(Command::RecordSuccessor {
+                    app: machine.app,
+                    original: last,
+                    successor: machine.id,
+                    node,
+                })
+                .await?;
+            if last != machine.id {
+                store.propose(Command::RetireMachine { machine: last }).await?;
+            }
         }
         machine.replace_volumes(copies)?;
         restored.started.extend(machine.should_run()?.then(|| (found.app.name.clone(), machine.id)));
@@ -232,7 +303,9 @@ impl Backups {
                 facts.node_label(node)
             )
         } else if facts.latest_release(found.app.id).is_some() {
-            format!("no Machine has {ids}; `{attach}` makes one")
+            format!(
+                "no Machine has {ids}; `{attach}` makes one, and with `--machine ID` an existing one gets it"
+            )
         } else {
             let region = facts.node(place.node).map(|node| node.region.to_string()).unwrap_or_default();
             format!(

@@ -104,12 +104,10 @@ impl Search {
     }
 
     /// The newest copy of a volume, also from before a move. The other volumes of a lost Machine come with it.
-    pub(super) async fn find(&self, id: &VolumeId) -> Result<Found, BackupError> {
+    pub(super) async fn find(&self, id: &VolumeId) -> Result<Option<Found>, BackupError> {
         let stored_id =
             |parts: &Parts| self.facts.ids_of_volume(id).find(|id| parts.contains_key(&volume_part(id)));
         let present = self.facts.present_id(id);
-        let missing =
-            || BackupError::Invalid(format!("no such backup has a volume {id}; see `skein backup list`"));
         // The manifest of a backup whose summary is damaged may have it too.
         let may_have = |summary: &&Summary| stored_id(&summary.parts).is_some() || summary.parts.is_empty();
         let candidates: Vec<_> = self.summaries.iter().rev().filter(may_have).collect();
@@ -146,9 +144,9 @@ impl Search {
                     }
                 }
             }
-            return Ok(Found { backup, ..found });
+            return Ok(Some(Found { backup, ..found }));
         }
-        Err(missing())
+        Ok(None)
     }
 
     /// The app of a volume, or the one that has its name now. That must not be another organization's.
