@@ -54,6 +54,7 @@ impl Fleet for ApiFleet {
         };
         let known = volumes.into_iter().filter_map(|volume| {
             Some(KnownVolume {
+                original: None,
                 id: volume.id,
                 name: volume.name.to_string(),
                 node: volume.zone?,

@@ -37,6 +37,8 @@ pub(crate) enum MachinesCommand {
     Run(Box<RunArgs>),
     /// Creates a Machine with the configuration of another one
     Clone(change::CloneArgs),
+    /// Moves a Machine with its volumes to another node; only for the operator
+    Move(change::MoveArgs),
     /// Changes the configuration of one Machine, until the next deploy
     Update(Box<change::UpdateArgs>),
     /// Sends SIGKILL to the process of a Machine
@@ -109,6 +111,7 @@ pub(crate) async fn run(command: MachinesCommand, ctx: &Ctx) -> anyhow::Result<(
     match command {
         MachinesCommand::Run(args) => run::run(*args, &client, ctx).await,
         MachinesCommand::Clone(args) => change::clone(args, &client, ctx).await,
+        MachinesCommand::Move(args) => change::move_to(args, &client).await,
         MachinesCommand::Update(args) => change::update(*args, &client, ctx).await,
         MachinesCommand::Kill(machine) => change::kill(machine, &client).await,
         MachinesCommand::List { app, quiet } => print_list(&client, app.name()?, quiet, ctx).await,

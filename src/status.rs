@@ -9,7 +9,7 @@ use skein_model::build::Build;
 
 use super::ctx::Ctx;
 use super::out::{self, Table};
-use super::{ips, machines, missing};
+use super::{crowded, ips, machines, missing};
 use crate::app_arg::OptionalApp;
 use crate::telemetry::CollectorReport;
 
@@ -49,6 +49,9 @@ async fn print_cluster(client: &Client, ctx: &Ctx) -> anyhow::Result<()> {
     ))?;
     nodes_table(&nodes).print()?;
     status.missing.iter().flat_map(|(app, lost)| missing::lines(app, lost)).for_each(|line| out::note(&line));
+    for line in crowded::lines(&status.crowded) {
+        out::note(&line);
+    }
     for certificate in &status.expiring {
         let ExpiringJson { hostname, app, expires_at, source } = certificate;
         let next = source.remedy(hostname, app);
@@ -112,12 +115,14 @@ async fn print_app(client: &Client, app: AppName, all: bool, ctx: &Ctx) -> anyho
     let app_json = client.app(&app).untyped().await?;
     let machines_of_app =
         if all { client.machines_with_destroyed(&app).await? } else { machines::list(client, &app).await? };
-    let lost = missing::of_app(client, &app).await?;
+    let mut cluster = client.status().await?;
+    let lost = cluster.missing.remove(&app).unwrap_or_default();
+    let crowded = cluster.crowded.remove(&app).unwrap_or_default();
     let addresses = client.ips(&app).await?.ips;
     if ctx.json {
         let urls = client.urls().optional().await?.and_then(|mut apps| apps.remove(&app));
         return out::json(
-            &serde_json::json!({ "app": app_json, "machines": machines_of_app, "ips": addresses, "urls": urls, "missing": lost }),
+            &serde_json::json!({ "app": app_json, "machines": machines_of_app, "ips": addresses, "urls": urls, "missing": lost, "crowded": crowded }),
         );
     }
     let text = |name: &str| app_json[name].as_str().unwrap_or_default().to_owned();
@@ -129,6 +134,7 @@ async fn print_app(client: &Client, app: AppName, all: bool, ctx: &Ctx) -> anyho
     machines::table(&machines_with_app).print()?;
     machines::print_errors(&machines_with_app)?;
     missing::lines(&app, &lost).iter().try_for_each(|line| out::data(line))?;
+    crowded.iter().try_for_each(|machine| out::data(&crowded::line(&app, machine)))?;
     out::data("")?;
     ips::table(&addresses).print()
 }

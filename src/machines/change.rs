@@ -1,4 +1,4 @@
-//! `skein machines clone`, `update` and `kill`.
+//! `skein machines clone`, `move`, `update` and `kill`.
 
 use std::path::Path;
 
@@ -6,16 +6,19 @@ use anyhow::{Context as _, ensure};
 use clap::Args;
 use fly_toml::split_words;
 use skein_api_client::Client;
+use skein_api_types::NodeJson;
 use skein_api_types::machines::{CreateMachine, SendSignal, Signal, UpdateMachine};
 use skein_api_types::volumes::CreateVolume;
+use skein_model::facts::SUCCESSORS_LEVEL;
 use skein_model::machine::{Init, MachineJson, MachineMount};
-use skein_model::{AppName, MachineId};
+use skein_model::{AppName, MachineId, NodeName};
 
 use super::list::{app_of, table};
 use super::size::SizeArgs;
 use crate::app_arg::{OptionalApp, pair};
 use crate::ctx::Ctx;
 use crate::images::{self, ReadyImage};
+use crate::moves::move_one;
 use crate::out::{self, Confirmed};
 use crate::start::wait_until_started;
 
@@ -52,6 +55,15 @@ pub(crate) struct CloneArgs {
     attach_volume: Option<String>,
     #[command(flatten)]
     size: SizeArgs,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct MoveArgs {
+    #[command(flatten)]
+    machine: OneMachine,
+    /// The node that gets the Machine and its volumes
+    #[arg(long, value_name = "NODE")]
+    to: NodeName,
 }
 
 #[derive(Debug, Args)]
@@ -127,6 +139,21 @@ pub(super) async fn clone(args: CloneArgs, client: &Client, ctx: &Ctx) -> anyhow
     let created = client.create_machine(&app, &request).await?;
     crate::start::check_standby(client, &created).await?;
     finish(client, app, &created, starts, ctx).await
+}
+
+pub(super) async fn move_to(MoveArgs { machine, to }: MoveArgs, client: &Client) -> anyhow::Result<()> {
+    let (app, MachineJson { id, node, .. }) = machine.find(client).await?;
+    let from = node.context("the cluster does not tell the Machine's node; upgrade it")?;
+    ensure!(from != to, "Machine {id} is on {to} already");
+    // Nodes of earlier versions would choose a Machine themselves.
+    let is_upgraded = |node: &NodeJson| node.build.format_level.is_none_or(|level| level >= SUCCESSORS_LEVEL);
+    ensure!(
+        client.nodes().await?.iter().all(is_upgraded),
+        "this needs every node upgraded; see `skein node list`"
+    );
+
+    move_one(client, &app, &from, &to, Some(id)).await?;
+    Ok(client.barrier().await?)
 }
 
 pub(super) async fn update(args: UpdateArgs, client: &Client, ctx: &Ctx) -> anyhow::Result<()> {

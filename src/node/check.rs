@@ -6,6 +6,7 @@ use skein_api_types::servers::LinkCheckJson;
 use tokio::task::JoinSet;
 
 use super::quorum::QuorumReport;
+use crate::crowded;
 use crate::ctx::Ctx;
 use crate::out::{self, Table};
 use crate::telemetry::CollectorReport;
@@ -44,14 +45,18 @@ pub(super) async fn run(client: &Client, ctx: &Ctx) -> anyhow::Result<()> {
     }
     changes.extend(links.iter().flat_map(advice));
     let report = CollectorReport::ask(client).await?;
+    let crowded = client.status().await?.crowded;
     if ctx.json {
         out::json(
-            &serde_json::json!({ "links": links, "changes": changes, "collectors": report.collectors, "quorum": quorum }),
+            &serde_json::json!({ "links": links, "changes": changes, "collectors": report.collectors, "quorum": quorum, "crowded": crowded }),
         )?;
     } else {
         table(&links).print()?;
         links.iter().filter_map(loss_warning).for_each(|warning| out::note(&warning));
         links.iter().filter_map(untested_warning).for_each(|warning| out::note(&warning));
+        for line in crowded::lines(&crowded) {
+            out::note(&line);
+        }
         report.warn();
         out::note(&quorum.describe());
         changes.iter().for_each(|change| out::note(change));
