@@ -136,7 +136,7 @@ testbed regions="iad,lhr,nrt" *args:
 sim *args:
     cargo run --locked --quiet -p skein-sim -- run "$@"
 
-# 1,000 seeds of random releases while nodes fail, fill up, leave and join.
+# 1,000 seeds of random releases while nodes fail, fill up, leave and join, and of moves while clients act.
 sim-releases *args:
     cargo run --locked --quiet -p skein-sim -- releases "$@"
 

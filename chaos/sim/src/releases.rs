@@ -3,12 +3,16 @@
 //! A user deploys, sets secrets, scales, rolls back, moves volumes and cancels, while nodes are cut off, crash and reboot.
 //! Once all are back, the app must be exactly what the user was told. While no node fails, it must keep serving.
 //!
-//! A second run of each seed adds, fills, removes and replaces servers: see `servers.rs`.
+//! A second run of each seed adds, fills, removes and replaces servers: see `servers.rs`. In a third, clients act
+//! during moves and restores: see `moves.rs`.
 
 mod census;
+mod clients;
 mod cluster;
 mod expected;
 mod host;
+mod ledger;
+mod moves;
 mod process;
 mod servers;
 mod user;
@@ -46,6 +50,12 @@ pub fn run(seed: u64) -> Outcome {
             cluster = Cluster::new(seed);
             verdict = servers::run(&mut cluster).await;
             happenings.extend(cluster.happenings.iter().map(|what| format!("servers: {what}")));
+            log.append(&mut cluster.world.get().log);
+        }
+        if verdict.is_ok() {
+            cluster = Cluster::new(seed);
+            verdict = moves::run(&mut cluster).await;
+            happenings.extend(cluster.happenings.iter().map(|what| format!("moves: {what}")));
             log.append(&mut cluster.world.get().log);
         }
         Outcome { verdict, log, happenings }
@@ -138,6 +148,9 @@ mod tests {
             "servers: evacuate",
             "servers: restore",
             "servers: exchange",
+            "moves: move",
+            "moves: move of free volumes",
+            "moves: restore",
         ] {
             assert!(happenings.contains(&format!("{kind}: Complete")), "no {kind} was complete");
         }

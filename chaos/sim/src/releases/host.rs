@@ -12,7 +12,7 @@ use skein_model::{AppId, MachineId, NodeName, NodeNumber, Random as _, VersionId
 use skein_releases::fleet::{Fleet, FleetError, Host, Launch, LocalStatus, LocalTask, Order};
 use skein_releases::inventory::KnownVolume;
 use skein_releases::placement::KnownNode;
-use skein_releases::remembered_machines;
+use skein_releases::{Reservation, remembered_machines};
 use tokio::sync::watch;
 use tokio::time::sleep;
 use ulid::Ulid;
@@ -39,7 +39,7 @@ fn own(world: &mut World, node: usize, id: MachineId) -> Result<&mut Machine, Fl
         .ok_or_else(|| FleetError::NotFound("machine not found".to_owned()))
 }
 
-fn obey(world: &mut World, node: usize, id: MachineId, order: Order) -> Result<(), FleetError> {
+pub(super) fn obey(world: &mut World, node: usize, id: MachineId, order: Order) -> Result<(), FleetError> {
     let now_ms = world.now_ms();
     let machine = own(world, node, id)?;
     let mounts = machine.json.config.mounts.clone();
@@ -65,15 +65,18 @@ fn obey(world: &mut World, node: usize, id: MachineId, order: Order) -> Result<(
     Ok(())
 }
 
-fn configure(
+pub(super) fn configure(
     world: &mut World,
     node: usize,
     mut machine: Machine,
     launch: Launch,
 ) -> Result<MachineJson, FleetError> {
+    let facts = Arc::clone(&world.nodes[node].facts.borrow().1);
     for mount in &launch.config.mounts {
-        let is_here = world
-            .facts
+        Reservation::of(&facts, APP)
+            .and_then(|reservation| reservation.check_volume(&mount.volume, Some(machine.json.id)))
+            .map_err(|refusal| FleetError::Refused(refusal.to_string()))?;
+        let is_here = facts
             .volumes_of(APP)
             .any(|volume| volume.id.as_str() == mount.volume && volume.node == world.nodes[node].number);
         let mut others = world.machines().filter(|other| other.json.id != machine.json.id);
@@ -108,6 +111,12 @@ impl SimHost {
         let number = self.current_facts().node_named(name).map(|node| node.number);
         let index = self.world.get().nodes.iter().position(|node| Some(node.number) == number);
         index.ok_or_else(|| FleetError::NotFound("node not found".to_owned()))
+    }
+
+    fn index_of_volume(&self, id: &VolumeId) -> Result<usize, FleetError> {
+        let facts = self.current_facts();
+        let node = facts.volume(id).and_then(|volume| facts.node(volume.node));
+        self.index_of(&node.ok_or_else(|| FleetError::NotFound("volume not found".to_owned()))?.name)
     }
 
     async fn call<T>(
@@ -232,6 +241,7 @@ impl Fleet for SimHost {
             let created_at = format!("{:012}", world.now_ms());
             let json = MachineJson {
                 node: Some(name.clone()),
+                name: if launch.name.is_empty() { format!("name-{id}") } else { launch.name.clone() },
                 created_at,
                 ..skein_testing::machine(id, &world.nodes[node].region, Default::default())
             };
@@ -366,9 +376,13 @@ impl Host for SimHost {
         if self.world.get().nodes[self.index].away_ms.is_some() { Err(no_answer()) } else { Ok(()) }
     }
 
-    /// It changes no state, and only gives nodes time to fail.
-    async fn send_ahead(&self, _: &VolumeId, _: &VolumeId, _: &NodeName) -> Result<(), FleetError> {
-        tokio::time::sleep(Duration::from_millis(500)).await;
+    /// It changes no state. It takes time, and waits for nodes that are unreachable.
+    async fn send_ahead(&self, from: &VolumeId, _: &VolumeId, node: &NodeName) -> Result<(), FleetError> {
+        sleep(Duration::from_millis(500 + self.world.below(3_000) as u64)).await;
+        let nodes = [self.index_of_volume(from)?, self.index_of(node)?];
+        while !nodes.iter().all(|node| self.world.get().reaches(self.index, *node)) {
+            self.travel().await;
+        }
         Ok(())
     }
 
@@ -381,10 +395,12 @@ impl Host for SimHost {
     ) -> Result<(), FleetError> {
         let original = self.current_facts().volume(from).cloned().ok_or_else(no_answer)?;
         let command = self.new_volume(to, self.index_of(node)?, original.name.as_str());
+        let source = self.index_of_volume(from)?;
         let copy = |world: &mut World, node: usize| {
-            if world.nodes[node].away_ms.is_some() {
+            if world.nodes[node].away_ms.is_some() || !world.reaches(node, source) {
                 return Err(no_answer());
             }
+            world.ledger.files.insert(to.to_string(), world.ledger.of(from));
             world.written.remove(from.as_str());
             let original = world.originals.get(from).unwrap_or(from).clone();
             world.originals.insert(to.clone(), original);
@@ -393,10 +409,30 @@ impl Host for SimHost {
         fleet.call(node, copy).await
     }
 
-    async fn copy_back(&self, _: &VolumeId, copy: &VolumeId) -> Result<(), FleetError> {
+    async fn copy_back(&self, original: &VolumeId, copy: &VolumeId) -> Result<(), FleetError> {
         self.catch_up().await?;
-        self.world.get().written.remove(copy.as_str());
+        let world = &mut *self.world.get();
+        world.written.remove(copy.as_str());
+        world.ledger.files.insert(original.to_string(), world.ledger.of(copy));
         Ok(())
+    }
+
+    async fn destroy_volume(&self, fleet: &Self, id: &VolumeId) -> Result<(), FleetError> {
+        let node = self.index_of_volume(id)?;
+        let name = self.world.get().nodes[node].name.clone();
+        let destroy = |world: &mut World, node: usize| {
+            let mut mounts =
+                world.nodes[node].machines.values().flat_map(|machine| &machine.json.config.mounts);
+            if mounts.any(|mount| mount.volume == id.as_str()) {
+                return Err(FleetError::Refused(format!("volume {id} is attached")));
+            }
+            let volume = world.facts.volume(id).filter(|_| world.nodes[node].away_ms.is_none());
+            let volume = Volume { is_destroyed: true, ..Volume::clone(volume.ok_or_else(no_answer)?) };
+            world
+                .apply(Command::PutVolume { volume })
+                .map_err(|refusal| FleetError::Refused(refusal.to_string()))
+        };
+        fleet.call(&name, destroy).await
     }
 
     fn lift_hold(&self, id: MachineId) {
@@ -414,7 +450,18 @@ impl Host for SimHost {
         let world = &mut *self.world.get();
         match local_task {
             LocalTask::Deferred(deferred) if own(world, self.index, deferred.machine).is_err() => Ok(()),
-            LocalTask::Deferred(deferred) => obey(world, self.index, deferred.machine, Order::Destroy),
+            LocalTask::Deferred(deferred) => {
+                let orders = match deferred.work {
+                    Work::Resume { starts, uncordons } => {
+                        [uncordons.then_some(Order::Uncordon), starts.then_some(Order::Start)]
+                    }
+                    Work::Destroy | Work::Update { .. } => [Some(Order::Destroy), None],
+                };
+                orders
+                    .into_iter()
+                    .flatten()
+                    .try_for_each(|order| obey(world, self.index, deferred.machine, order))
+            }
             LocalTask::DestroyOrphan(id) => obey(world, self.index, id, Order::Destroy),
             LocalTask::SetMetadata { machine, key, value } => {
                 own(world, self.index, machine)?.json.config.metadata.insert(key, value);
@@ -426,7 +473,7 @@ impl Host for SimHost {
             LocalTask::Restart(id) => obey(world, self.index, id, Order::Restart { drain: None }),
             LocalTask::Stop(id) => obey(world, self.index, id, Order::Stop { drain: None }),
             LocalTask::Uncordon(id) => obey(world, self.index, id, Order::Uncordon),
-            // The model has no files.
+            // A volume that is destroyed is out of reach already.
             LocalTask::RemoveFiles(_) | LocalTask::Sweep => Ok(()),
         }
     }

@@ -6,6 +6,9 @@ use skein_releases::Role;
 
 /// The value of a variable or a secret with which a process crashes.
 pub(super) const BAD: &str = "bad";
+/// The code of a process that ends by itself.
+pub(super) const JOB: &str = "job";
+const JOB_MS: u64 = 2_000;
 const STEP_MS: u64 = 200;
 /// How long a release command runs.
 const COMMAND_MS: u64 = 5_000;
@@ -68,12 +71,13 @@ impl Machine {
         self.add_event(kind, "user", None, now_ms);
     }
 
-    /// `secret` is the one that its node knows.
-    pub(super) fn advance(&mut self, secret: &str, now_ms: u64) {
+    /// `secret` is the one that its node knows. Returns whether a job has run to its end.
+    pub(super) fn advance(&mut self, secret: &str, now_ms: u64) -> bool {
+        let mut has_ended = false;
         while self.due_ms <= now_ms {
             if self.is_held && self.runs() {
                 self.due_ms = u64::MAX;
-                return;
+                break;
             }
             let mut exit = None;
             self.json.state = if matches!(self.json.state, MachineState::Restarting | MachineState::Updating)
@@ -82,7 +86,8 @@ impl Machine {
                 MachineState::Starting
             } else if self.json.state == MachineState::Starting {
                 MachineState::Started
-            } else if self.json.state == MachineState::Started && self.is_command() {
+            } else if self.json.state == MachineState::Started && (self.is_command() || self.code() == JOB) {
+                has_ended = !self.is_command();
                 exit = Some(json!({"exit_event": {"exit_code": 0}}));
                 MachineState::Stopped
             } else if self.json.state == MachineState::Started {
@@ -102,11 +107,14 @@ impl Machine {
             );
             self.due_ms = if self.is_healthy() && self.is_command() {
                 self.due_ms + COMMAND_MS
+            } else if self.is_healthy() && self.code() == JOB {
+                self.due_ms + JOB_MS
             } else if self.is_healthy() || is_stopped {
                 u64::MAX
             } else {
                 self.due_ms + STEP_MS
             };
         }
+        has_ended
     }
 }

@@ -88,7 +88,14 @@ pub(super) fn command(world: &SharedWorld, expected: &Expected, turn: usize) -> 
         10 => {
             let from = world.below(2);
             let nodes = &mut world.get().nodes;
-            ("move", Change::Move { from: nodes[from].name.clone(), to: nodes[1 - from].name.clone() })
+            (
+                "move",
+                Change::Move {
+                    from: nodes[from].name.clone(),
+                    to: nodes[1 - from].name.clone(),
+                    machine: None,
+                },
+            )
         }
         _ => ("deploy", deploy(world, &value, turn > 0)),
     };

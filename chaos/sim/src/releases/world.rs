@@ -13,6 +13,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use ulid::Ulid;
 
+use super::ledger::{Ledger, label};
 use super::process::Machine;
 
 pub(super) const APP: AppId = AppId(Ulid(7));
@@ -66,6 +67,7 @@ pub(super) struct World {
     pub(super) originals: BTreeMap<VolumeId, VolumeId>,
     /// The volumes that a process has had since their last copy.
     pub(super) written: BTreeSet<String>,
+    pub(super) ledger: Ledger,
     pub(super) log: Vec<String>,
     /// The first thing that a node was asked for and must never be.
     pub(super) violation: Option<String>,
@@ -98,6 +100,7 @@ impl SharedWorld {
             entropy: Entropy::seeded(seed),
             originals: BTreeMap::new(),
             written: BTreeSet::new(),
+            ledger: Ledger::default(),
             log: Vec::new(),
             violation: None,
             began: Instant::now(),
@@ -109,9 +112,12 @@ impl SharedWorld {
     pub(super) fn get(&self) -> MutexGuard<'_, World> {
         let mut world = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let now_ms = world.now_ms();
-        for node in &mut world.nodes {
+        let World { nodes, ledger, .. } = &mut *world;
+        for node in nodes {
             for machine in node.machines.values_mut().filter(|machine| machine.due_ms <= now_ms) {
-                machine.advance(secret(&node.facts.borrow().1), now_ms);
+                if machine.advance(secret(&node.facts.borrow().1), now_ms) {
+                    *ledger.starts_left.entry(label(&machine.json)).or_default() -= 1;
+                }
                 node.changes.send_replace(());
             }
         }
