@@ -70,6 +70,7 @@ mod sixpn;
 mod small_mtu;
 mod split_brain;
 mod store_history;
+mod successors;
 mod suspend_and_checks;
 mod telemetry;
 mod tenants;

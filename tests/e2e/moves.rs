@@ -149,3 +149,52 @@ fn writes_of_a_failing_successor_are_copied_back_or_else_both_volumes_stay() {
     let (_, named) = stuck.split_once("both volumes stay").expect(&stuck);
     assert!([0, 1].iter().all(|index| named.contains(&json_string(&volumes[index]["id"]))), "{stuck}");
 }
+
+#[test]
+fn copy_outlasts_an_outage_and_its_successor_gets_the_state_of_the_pause() {
+    require!(root);
+    require!("busybox");
+    let shop = Shop::new(18);
+    let app = &shop.app;
+    let original = app.cluster.machines_in("shop", "lhr").remove(0);
+    app.sh("skein chaos inject rate iad lhr 2mbit").expect_success();
+
+    scope(|scope| {
+        let removal = scope.spawn(|| shop.remove_lhr());
+        shop.until_copying();
+        app.sh(&format!("skein machines stop {original}; skein chaos inject partition iad lhr"))
+            .expect_success();
+        eventually("the node counts as dead", TIMEOUT, || {
+            let nodes = app.cluster.api_at("iad-1", "GET", "/skein/v1/nodes").expect_success().json();
+            if nodes[1]["alive"] == false { Ok(()) } else { Err(nodes) }
+        });
+        app.sh("skein chaos heal").expect_success();
+        removal.join().unwrap().expect_success();
+    });
+
+    assert_eq!(app.cluster.machines("shop")[0]["state"], "stopped");
+    assert_eq!(shop.starts(), "lhr\niad\n");
+}
+
+#[test]
+fn volume_without_a_machine_is_reserved_until_its_move_ends() {
+    require!(root);
+    require!("busybox");
+    let shop = Shop::new(18);
+    let app = &shop.app;
+    let volume = json_string(&app.cluster.machines("shop")[0]["config"]["mounts"][0]["volume"]);
+    app.sh("skein scale count 0; skein chaos inject rate iad lhr 2mbit").expect_success();
+    let job = format!("skein machines run skein/hello -r lhr --volume {volume}:/data");
+
+    scope(|scope| {
+        let removal = scope.spawn(|| shop.remove_lhr());
+        shop.until_copying();
+        for command in [&job, &format!("skein volumes destroy {volume} --yes")] {
+            assert!(app.sh(command).refused().contains("moves to another node"));
+        }
+        app.sh("skein releases cancel").expect_success();
+        removal.join().unwrap().refused();
+    });
+
+    app.sh(&job).expect_success();
+}

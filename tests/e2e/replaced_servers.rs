@@ -24,7 +24,7 @@ fn hosts(app: &App) -> Vec<String> {
     nodes
 }
 
-fn lose(app: &App, node: &str) {
+pub(crate) fn lose(app: &App, node: &str) {
     skein(app, &format!("chaos inject kill {node}")).expect_success();
     eventually("the node is removed", TIMEOUT, || {
         let result = skein(app, &format!("node remove {node} --yes"));
@@ -150,4 +150,40 @@ fn migration_outlasts_its_driver_whose_node_then_runs_only_the_new_version() {
         Some(read("starts").unwrap()).filter(|text| !text.is_empty()).ok_or("no start")
     });
     assert_eq!(starts, "iad-2\n");
+}
+
+#[test]
+fn standby_stops_for_a_replacement_and_status_tells_how_to_spread_machines() {
+    require!(root);
+    let app = shop("iad,lhr:2");
+    app.write("fly.toml", "app = 'shop'\nprimary_region = 'lhr'\nbuild.image = 'skein/hello'\nhttp_service.internal_port = 8080");
+    deploy(&app, "--ha").expect_success();
+    let watched =
+        app.cluster.machines("shop").into_iter().find(|machine| machine["node"] == "lhr-1").unwrap();
+    let watched = json_string(&watched["id"]);
+    let standby = json_of(&app, &format!("machines clone {watched} --region iad --standby-for {watched}"));
+    let standby = format!("/v1/apps/shop/machines/{}", json_string(&standby["id"]));
+    let until_standby_is = |state: &str| {
+        eventually(state, TIMEOUT, || {
+            let machine = app.cluster.api("GET", &standby).expect_success().json();
+            if machine["state"] == state { Ok(()) } else { Err(machine) }
+        });
+    };
+    skein(&app, "chaos inject kill lhr-1").expect_success();
+    until_standby_is("started");
+
+    skein(&app, "node remove lhr-1 --yes").expect_success();
+    until_complete(&app, "replace missing Machines");
+
+    until_standby_is("stopped");
+    assert_eq!(hosts(&app), ["iad-1", "lhr-2", "lhr-2"]);
+    assert!(!skein(&app, "status -a shop").expect_success().contains("share the server"));
+
+    let added = json_string(&json_of(&app, "node add --region lhr")["name"]);
+    let status = app.sh("skein node check 2>&1").expect_success();
+    let advice = status.lines().find(|line| line.contains("share the server lhr-2")).expect(&status);
+    assert!(skein(&app, "status -a shop").expect_success().contains(advice));
+    app.sh(advice.split('`').nth(1).unwrap()).expect_success();
+    assert!(hosts(&app).contains(&added) && hosts(&app).len() == 3);
+    assert!(!skein(&app, "status -a shop").expect_success().contains("share the server"));
 }
