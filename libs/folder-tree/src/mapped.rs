@@ -65,6 +65,8 @@ impl SharedMapping {
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::fs::MetadataExt as _;
+
     use rustix::mm::{MapFlags, ProtFlags, mmap, munmap};
 
     use super::*;
