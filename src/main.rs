@@ -182,7 +182,7 @@ enum Verb {
     Endpoint(endpoint::EndpointArgs),
     /// Queries DNS, as a Machine or a public client does
     Dig(dig::DigArgs),
-    /// Single Machines: run, clone, update, list, status, start, stop, suspend, restart, kill, destroy, exec, cordon, uncordon, egress-ip
+    /// Single Machines: run, clone, move, update, list, status, start, stop, suspend, restart, kill, destroy, exec, cordon, uncordon, egress-ip
     #[command(subcommand, visible_aliases = ["machine", "m"])]
     Machines(machines::MachinesCommand),
     /// Health checks: list
