@@ -39,8 +39,8 @@ const RECORDER: &str = "import socket, sys, threading\n\
                         threading.Thread(target=connections, daemon=True).start()\n\
                         while True: record('udp', *udp.recvfrom(99))";
 
-/// The recorded calls: by protocol and version, Machine and source address.
-fn recorded(log: &Path) -> BTreeSet<(String, String, String)> {
+/// The recorded calls in their order: the protocol and version, the Machine and the source address.
+fn recorded(log: &Path) -> Vec<(String, String, String)> {
     let lines = std::fs::read_to_string(log).unwrap_or_default();
     let calls = lines.lines().filter_map(|line| {
         let mut words = line.split(' ').map(str::to_owned);
