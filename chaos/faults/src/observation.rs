@@ -12,24 +12,24 @@ use crate::node_metrics::{MachineTraffic, NodeMetrics};
 
 /// The reports of all nodes at one moment.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub(crate) struct Observation {
+pub struct Observation {
     /// The time since the run began.
-    pub(crate) at: Duration,
+    pub at: Duration,
     /// The report of each node; `None` if its API did not answer.
-    pub(crate) nodes: BTreeMap<NodeName, Option<NodeReport>>,
+    pub nodes: BTreeMap<NodeName, Option<NodeReport>>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq)]
-pub(crate) struct NodeReport {
+pub struct NodeReport {
     /// The id of the node's process, which changes with each restart.
-    pub(crate) pid: u32,
+    pub pid: u32,
     /// The nodes, as this node sees them.
-    pub(crate) peers: Vec<NodeJson>,
+    pub peers: Vec<NodeJson>,
     /// The Machines, as this node sees them.
-    pub(crate) machines: Vec<SeenMachineJson>,
-    pub(crate) metrics: NodeMetrics,
+    pub machines: Vec<SeenMachineJson>,
+    pub metrics: NodeMetrics,
     /// When the metrics were read, since the run began.
-    pub(crate) read_at: Duration,
+    pub read_at: Duration,
 }
 
 impl NodeReport {
@@ -40,22 +40,22 @@ impl NodeReport {
 
 impl Observation {
     /// When the last node answered. In a large cluster that can be seconds after the first.
-    pub(crate) fn ended_at(&self) -> Duration {
+    pub fn ended_at(&self) -> Duration {
         self.nodes.values().flatten().map(|report| report.read_at).fold(self.at, Duration::max)
     }
 
     /// The report of a node, if it answered.
-    pub(crate) fn report(&self, node: &str) -> Option<&NodeReport> {
+    pub fn report(&self, node: &str) -> Option<&NodeReport> {
         self.nodes.iter().find(|(name, _)| name.as_str() == node)?.1.as_ref()
     }
 
     /// What the node `viewer` reports about `node`.
-    pub(crate) fn peer(&self, viewer: &str, node: &str) -> Option<&NodeJson> {
+    pub fn peer(&self, viewer: &str, node: &str) -> Option<&NodeJson> {
         self.report(viewer)?.peer(node)
     }
 
     /// The other nodes whose report about `node` satisfies `condition`.
-    pub(crate) fn viewers(&self, node: &str, condition: impl Fn(&NodeJson) -> bool) -> Vec<&str> {
+    pub fn viewers(&self, node: &str, condition: impl Fn(&NodeJson) -> bool) -> Vec<&str> {
         let others = self.nodes.iter().filter(|(viewer, _)| viewer.as_str() != node);
         let viewers = others.filter(|(_, report)| {
             report.as_ref().and_then(|report| report.peer(node)).is_some_and(&condition)
@@ -65,19 +65,19 @@ impl Observation {
 
     /// The number of packets from `sender` to `receiver` with this `result` of a link rule, such as
     /// `dropped`.
-    pub(crate) fn packets(&self, sender: &str, receiver: &str, result: &str) -> u64 {
+    pub fn packets(&self, sender: &str, receiver: &str, result: &str) -> u64 {
         let counts = self.report(sender).map(|report| &report.metrics.packets);
         let key = (receiver.to_owned(), result.to_owned());
         counts.and_then(|counts| counts.get(&key)).copied().unwrap_or_default()
     }
 
     /// The traffic of a Machine, as its own node reports it.
-    pub(crate) fn traffic(&self, id: MachineId) -> Option<&MachineTraffic> {
+    pub fn traffic(&self, id: MachineId) -> Option<&MachineTraffic> {
         self.nodes.values().flatten().find_map(|report| report.metrics.machines.get(&id))
     }
 
     /// The state of each Machine, as its own node reports it.
-    pub(crate) fn machines(&self) -> BTreeMap<MachineId, &SeenMachineJson> {
+    pub fn machines(&self) -> BTreeMap<MachineId, &SeenMachineJson> {
         let own = self.nodes.iter().filter_map(|(name, report)| {
             let report = report.as_ref()?;
             let number = report.peers.iter().find(|peer| peer.name == *name)?.number;
@@ -90,7 +90,7 @@ impl Observation {
     ///
     /// # Errors
     /// [`Violation`] with the first difference.
-    pub(crate) fn check_agreement(&self) -> Verdict {
+    pub fn check_agreement(&self) -> Verdict {
         let mut views = BTreeMap::new();
         for (name, report) in &self.nodes {
             let own_view = report.as_ref().and_then(|report| {
@@ -141,7 +141,7 @@ fn view(report: &NodeReport) -> View<AppName> {
 
 /// What changed between two observations, in words: nodes that others lost or found again, nodes that drain,
 /// and the state and health of Machines.
-pub(crate) fn changes(before: &Observation, now: &Observation) -> Vec<String> {
+pub fn changes(before: &Observation, now: &Observation) -> Vec<String> {
     let mut changes = Vec::new();
     let (mut lost, mut found): (BTreeMap<String, Vec<&str>>, Vec<&str>) = Default::default();
     for node in now.nodes.keys().map(NodeName::as_str) {
@@ -185,7 +185,7 @@ pub(crate) fn changes(before: &Observation, now: &Observation) -> Vec<String> {
 
 /// The Machines that were started between two observations. Those that are missing in the first one are left
 /// out.
-pub(crate) fn started_machines(before: &Observation, now: &Observation) -> Vec<(MachineId, RegionCode)> {
+pub fn started_machines(before: &Observation, now: &Observation) -> Vec<(MachineId, RegionCode)> {
     let old = before.machines();
     let started = now.machines().into_iter().filter(|(id, machine)| {
         // A process can end and start again between two observations.

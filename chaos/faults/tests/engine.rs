@@ -1,13 +1,13 @@
 //! Tests of fault injection in a testbed whose nodes are replaced by small HTTP servers.
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
-#[path = "../../testbed/tests/fake/mod.rs"]
+#[path = "../../../testbed/tests/fake/mod.rs"]
 mod fake;
 
 use std::time::Duration;
 
 use skein_api_types::LinksJson;
-use skein_chaos::{ActiveJson, ChaosError, Faults, InjectJson};
+use skein_faults::{ActiveJson, ChaosError, Faults, InjectJson};
 use skein_model::node_faults::NodeFaults;
 use skein_testbed::{ProcessState, Testbed};
 

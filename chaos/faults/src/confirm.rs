@@ -14,7 +14,7 @@ use crate::rules::rules;
 
 /// Returns what shows that the fault has an effect, or `None` if nothing does. `before` is from before the injection,
 /// and `previous` is the last observation before `now`.
-pub(crate) fn confirm(
+pub fn confirm(
     fault: &Fault,
     nodes: &[NodeSpec],
     [before, previous]: [&Observation; 2],
@@ -53,7 +53,7 @@ pub(crate) fn confirm(
 }
 
 /// Returns what the packets and connections of the private network show of the fault with this id.
-pub(crate) fn confirm_in_private_network(fault: &Fault, id: &str, now: &Observation) -> Option<String> {
+pub fn confirm_in_private_network(fault: &Fault, id: &str, now: &Observation) -> Option<String> {
     /// Longer than any simulated round trip. It stands for the usual wait until a call has been answered.
     const LONGEST_USUAL_WAIT_S: f64 = 0.3;
     /// A quarter of the longest time for which a slow Machine is stopped.

@@ -119,7 +119,7 @@ impl Fault {
     }
 
     /// Returns the two sides of a fault that has places.
-    pub(crate) fn places(&self) -> Option<[&Place; 2]> {
+    pub fn places(&self) -> Option<[&Place; 2]> {
         let (Self::Link { from, to, .. }
         | Self::AppLink { from, to, .. }
         | Self::Connections { from, to, .. }) = self
@@ -129,7 +129,7 @@ impl Fault {
         Some([from, to])
     }
 
-    pub(crate) fn places_mut(&mut self) -> Option<[&mut Place; 2]> {
+    pub fn places_mut(&mut self) -> Option<[&mut Place; 2]> {
         let (Self::Link { from, to, .. }
         | Self::AppLink { from, to, .. }
         | Self::Connections { from, to, .. }) = self

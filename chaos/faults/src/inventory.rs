@@ -12,21 +12,21 @@ use crate::error::ChaosError;
 use crate::place::{self, EVERYONE, OUTSIDE, Place, RANDOM, UnknownPlace};
 
 /// `iad@all` is the app `iad`, where that word alone is a region.
-pub(crate) const ALL: &str = "all";
+pub const ALL: &str = "all";
 
 #[derive(Debug, Default)]
-pub(crate) struct Inventory {
+pub struct Inventory {
     nodes: Vec<(NodeNumber, NodeSpec)>,
     /// Ordered by app and node. Ids differ between clusters, and a seed has to choose alike in each.
     machines: Vec<KnownMachine>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct KnownMachine {
-    pub(crate) identity: MachineIdentity,
-    pub(crate) node: NodeName,
-    pub(crate) network: Option<NetworkId>,
-    pub(crate) is_started: bool,
+pub struct KnownMachine {
+    pub identity: MachineIdentity,
+    pub node: NodeName,
+    pub network: Option<NetworkId>,
+    pub is_started: bool,
 }
 
 impl KnownMachine {
@@ -39,7 +39,7 @@ impl KnownMachine {
 
 impl Inventory {
     /// Asks a node what it knows.
-    pub(crate) async fn read(client: &Client) -> Result<Self, CallError> {
+    pub async fn read(client: &Client) -> Result<Self, CallError> {
         let nodes = client.nodes().await?;
         let machines = client.seen_machines().await?.into_iter().filter(|seen| !seen.state.is_final());
         let machines = machines.filter_map(|seen| {
@@ -69,7 +69,7 @@ impl Inventory {
     }
 
     /// Returns at least one Machine. `names` has apps and ids of Machines, and `within` narrows them.
-    pub(crate) fn machines(
+    pub fn machines(
         &self,
         names: &str,
         within: Option<&str>,
@@ -166,7 +166,7 @@ impl Inventory {
 }
 
 /// Returns those that are started, at least one.
-pub(crate) fn started<'m>(
+pub fn started<'m>(
     mut machines: Vec<&'m KnownMachine>,
     names: &str,
 ) -> Result<Vec<&'m KnownMachine>, ChaosError> {

@@ -8,7 +8,7 @@ pub fn duration(text: &str) -> Result<Duration, String> {
     micros(text).map(Duration::from_micros)
 }
 
-pub(crate) fn micros(text: &str) -> Result<u64, String> {
+pub fn micros(text: &str) -> Result<u64, String> {
     let units = [("us", 1.0), ("µs", 1.0), ("ms", 1e3), ("s", 1e6), ("m", 6e7), ("h", 3.6e9)];
     // `ms` and `us` also end in `s`, so they are checked before `s`.
     let found = units.iter().find_map(|(unit, scale)| {
@@ -21,12 +21,12 @@ pub(crate) fn micros(text: &str) -> Result<u64, String> {
         .ok_or_else(|| format!("{text:?} is not a valid time: write 200ms, 1.5s or 2m"))
 }
 
-pub(crate) fn millis(text: &str) -> Result<u64, String> {
+pub fn millis(text: &str) -> Result<u64, String> {
     micros(text).map(|micros| micros / 1_000)
 }
 
 /// Parses the offset of a clock, such as `+5s` or `-200ms`, to milliseconds.
-pub(crate) fn offset_ms(text: &str) -> Result<i64, String> {
+pub fn offset_ms(text: &str) -> Result<i64, String> {
     let (sign, time) = match text.strip_prefix('-') {
         Some(time) => (-1, time),
         None => (1, text.strip_prefix('+').unwrap_or(text)),
@@ -37,12 +37,12 @@ pub(crate) fn offset_ms(text: &str) -> Result<i64, String> {
         .ok_or_else(|| format!("{text:?} is not a valid offset of a clock: write +5s or -200ms"))
 }
 
-pub(crate) fn days(text: &str) -> Result<u32, String> {
+pub fn days(text: &str) -> Result<u32, String> {
     let days = text.strip_suffix('d').and_then(|number| number.parse().ok());
     days.ok_or_else(|| format!("{text:?} is not a valid number of days: write 3650d"))
 }
 
-pub(crate) fn percent(text: &str) -> Result<f64, String> {
+pub fn percent(text: &str) -> Result<f64, String> {
     let number = text.strip_suffix('%').and_then(|number| number.parse::<f64>().ok());
     let number = number.filter(|number| number.is_finite());
     number
@@ -50,7 +50,7 @@ pub(crate) fn percent(text: &str) -> Result<f64, String> {
         .ok_or_else(|| format!("{text:?} is not a valid percentage: write 10%"))
 }
 
-pub(crate) fn rate(text: &str) -> Result<u64, String> {
+pub fn rate(text: &str) -> Result<u64, String> {
     let units = [
         ("kbit", 125.0),
         ("mbit", 125e3),
@@ -71,7 +71,7 @@ pub(crate) fn rate(text: &str) -> Result<u64, String> {
 }
 
 /// Displays microseconds as `200ms`.
-pub(crate) struct Micros(pub(crate) u64);
+pub struct Micros(pub u64);
 impl fmt::Display for Micros {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.0 {
@@ -83,7 +83,7 @@ impl fmt::Display for Micros {
 }
 
 /// Displays milliseconds as `200ms`.
-pub(crate) struct Millis(pub(crate) u64);
+pub struct Millis(pub u64);
 impl fmt::Display for Millis {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         Micros(self.0.saturating_mul(1_000)).fmt(f)
@@ -91,7 +91,7 @@ impl fmt::Display for Millis {
 }
 
 /// Displays milliseconds with their sign, as `+5s`.
-pub(crate) struct Offset(pub(crate) i64);
+pub struct Offset(pub i64);
 impl fmt::Display for Offset {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}{}", if self.0 < 0 { '-' } else { '+' }, Millis(self.0.unsigned_abs()))
@@ -99,7 +99,7 @@ impl fmt::Display for Offset {
 }
 
 /// Displays a share as `10%`.
-pub(crate) struct Percent(pub(crate) f64);
+pub struct Percent(pub f64);
 impl fmt::Display for Percent {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let text = format!("{:.6}", self.0 * 100.0);
@@ -108,7 +108,7 @@ impl fmt::Display for Percent {
 }
 
 /// Displays bytes per second as `1mbit`.
-pub(crate) struct Rate(pub(crate) u64);
+pub struct Rate(pub u64);
 impl fmt::Display for Rate {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.0 {
@@ -120,7 +120,7 @@ impl fmt::Display for Rate {
 }
 
 /// Milliseconds as seconds with one decimal, or as milliseconds below one second.
-pub(crate) fn seconds(ms: u64) -> String {
+pub fn seconds(ms: u64) -> String {
     match ms {
         0 => "0 s".into(),
         1..1_000 => format!("{ms} ms"),

@@ -8,70 +8,70 @@ use crate::metrics::{Sample, samples};
 
 /// The values of a node's `/metrics` page. Counters begin again at 0 when the node restarts.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub(crate) struct NodeMetrics {
+pub struct NodeMetrics {
     /// Packets to other nodes that a link rule affected, by peer and effect, such as `dropped`.
-    pub(crate) packets: BTreeMap<(String, String), u64>,
-    pub(crate) machines: BTreeMap<MachineId, MachineTraffic>,
+    pub packets: BTreeMap<(String, String), u64>,
+    pub machines: BTreeMap<MachineId, MachineTraffic>,
     /// What faults have done in the private network, by their ids.
-    pub(crate) app_faults: BTreeMap<String, AppFaultEffects>,
+    pub app_faults: BTreeMap<String, AppFaultEffects>,
     /// The node's wall clock, in seconds since 1970.
-    pub(crate) clock_s: f64,
+    pub clock_s: f64,
     /// The writes of the cluster store to the node's disk.
-    pub(crate) disk: DurationTotal,
+    pub disk: DurationTotal,
     /// The queries that the node's DNS server has sent on to upstream servers.
-    pub(crate) dns: DurationTotal,
+    pub dns: DurationTotal,
     /// The DNS queries that have failed.
-    pub(crate) failed_dns: u64,
+    pub failed_dns: u64,
     /// The TLS handshakes that have failed, by the host name that the client asked for.
-    pub(crate) failed_handshakes: BTreeMap<String, u64>,
+    pub failed_handshakes: BTreeMap<String, u64>,
     /// The entries in gossip that the node could not read.
-    pub(crate) unreadable_gossip: u64,
-    pub(crate) refused_connections: u64,
+    pub unreadable_gossip: u64,
+    pub refused_connections: u64,
     /// How long work has waited for the threads that handle requests.
-    pub(crate) thread_delays: DurationTotal,
+    pub thread_delays: DurationTotal,
     /// The time until the node's certificate expires, in seconds.
-    pub(crate) certificate_expires_s: f64,
+    pub certificate_expires_s: f64,
     /// The restarts of actors, by their kind.
-    pub(crate) actor_restarts: BTreeMap<String, u64>,
+    pub actor_restarts: BTreeMap<String, u64>,
     /// All samples, by the name of the metric and the values of its labels.
-    pub(crate) series: BTreeMap<(String, Vec<String>), f64>,
+    pub series: BTreeMap<(String, Vec<String>), f64>,
 }
 
 /// What one fault has done in the private network.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub(crate) struct AppFaultEffects {
+pub struct AppFaultEffects {
     /// Packets and connections, by a result such as `dropped` or `reset`.
-    pub(crate) counts: BTreeMap<String, u64>,
+    pub counts: BTreeMap<String, u64>,
     /// The shortest time until a stopped Machine has answered another one; `None` if it has answered none.
-    pub(crate) shortest_wait_s: Option<f64>,
-    pub(crate) longest_wait_s: f64,
+    pub shortest_wait_s: Option<f64>,
+    pub longest_wait_s: f64,
 }
 
 /// The traffic of one Machine since the start of its node.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub(crate) struct MachineTraffic {
-    pub(crate) app: String,
-    pub(crate) region: String,
-    pub(crate) answers: DurationTotal,
-    pub(crate) in_flight: u32,
+pub struct MachineTraffic {
+    pub app: String,
+    pub region: String,
+    pub answers: DurationTotal,
+    pub in_flight: u32,
 }
 
 /// The number of operations, and the sum of their durations.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
-pub(crate) struct DurationTotal {
-    pub(crate) count: u64,
-    pub(crate) sum_s: f64,
+pub struct DurationTotal {
+    pub count: u64,
+    pub sum_s: f64,
 }
 
 impl DurationTotal {
     /// The average time in seconds.
-    pub(crate) fn mean_s(self) -> f64 {
+    pub fn mean_s(self) -> f64 {
         if self.count == 0 { 0.0 } else { self.sum_s / self.count as f64 }
     }
 
     /// The average of the times since `before`, and how much longer it is than the average until then. Both are in
     /// seconds. Returns `None` if nothing happened since then, or if the node has restarted.
-    pub(crate) fn slowdown_since(self, before: Self) -> Option<(f64, f64)> {
+    pub fn slowdown_since(self, before: Self) -> Option<(f64, f64)> {
         let count = self.count.checked_sub(before.count).filter(|count| *count > 0)?;
         let mean = (self.sum_s - before.sum_s) / count as f64;
         Some((mean, mean - before.mean_s()))
@@ -79,7 +79,7 @@ impl DurationTotal {
 }
 
 impl NodeMetrics {
-    pub(crate) fn read(page: &str) -> Self {
+    pub fn read(page: &str) -> Self {
         let mut metrics = Self::default();
         for Sample { name, labels, value } in samples(page) {
             let label = |name: &str| labels.get(name).cloned().unwrap_or_default();

@@ -8,12 +8,12 @@ use serde::{Deserialize, Serialize};
 use skein_testbed::NodeSpec;
 
 /// The word that stands for the node that leads the cluster store when a fault is injected.
-pub(crate) const LEADER: &str = "leader";
+pub const LEADER: &str = "leader";
 /// The word that stands for one running node or started Machine, which the seed chooses.
-pub(crate) const RANDOM: &str = "random";
+pub const RANDOM: &str = "random";
 /// The word for all hosts outside the cluster.
 pub const OUTSIDE: &str = "outside";
-pub(crate) const EVERYONE: &str = "everyone";
+pub const EVERYONE: &str = "everyone";
 
 /// One end of a fault: some nodes or Machines, or all others.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -35,41 +35,41 @@ pub struct UnknownPlace {
 }
 
 /// The words of a list with commas.
-pub(crate) fn words(list: &str) -> impl Iterator<Item = &str> {
+pub fn words(list: &str) -> impl Iterator<Item = &str> {
     list.split(',').filter(|word| !word.is_empty())
 }
 
 /// Splits `db@lhr` into the app and what narrows it.
-pub(crate) fn split_narrowing(word: &str) -> (&str, Option<&str>) {
+pub fn split_narrowing(word: &str) -> (&str, Option<&str>) {
     word.split_once('@').map_or((word, None), |(app, within)| (app, Some(within)))
 }
 
 /// Whether `word` is the name or the region of a node.
-pub(crate) fn names_node(word: &str, node: &NodeSpec) -> bool {
+pub fn names_node(word: &str, node: &NodeSpec) -> bool {
     node.name.as_str() == word || node.region.as_str() == word
 }
 
 /// Whether `word` stands for some of these nodes.
-pub(crate) fn stands_for_nodes(word: &str, nodes: &[NodeSpec]) -> bool {
+pub fn stands_for_nodes(word: &str, nodes: &[NodeSpec]) -> bool {
     [LEADER, RANDOM].contains(&word) || nodes.iter().any(|node| names_node(word, node))
 }
 
 impl UnknownPlace {
-    pub(crate) fn new(place: &str, nodes: &[NodeSpec]) -> Self {
+    pub fn new(place: &str, nodes: &[NodeSpec]) -> Self {
         let known: Vec<&str> = nodes.iter().map(|node| node.name.as_str()).collect();
         Self { place: place.chars().take(80).collect(), known: known.join(", ") }
     }
 }
 
 impl Place {
-    pub(crate) fn words(&self) -> impl Iterator<Item = &str> {
+    pub fn words(&self) -> impl Iterator<Item = &str> {
         words(match self {
             Self::Everyone => EVERYONE,
             Self::Named(list) => list,
         })
     }
 
-    pub(crate) fn has_only_nodes(&self, nodes: &[NodeSpec]) -> bool {
+    pub fn has_only_nodes(&self, nodes: &[NodeSpec]) -> bool {
         self.words().all(|word| word == EVERYONE || stands_for_nodes(word, nodes))
     }
 
