@@ -13,9 +13,8 @@ use skein_testbed::refusal;
 
 use crate::engine::Faults;
 use crate::error::ChaosError;
-use crate::fault::InjectJson;
-use crate::lease;
-use crate::parse::FORMS;
+use crate::json::InjectJson;
+use crate::{catalog, lease};
 
 /// `GET`, `POST` and `DELETE /faults`, `DELETE /faults/{id}`, `GET /faults/history`, the forms of all faults at
 /// `GET /faults/forms`, the leases of scenarios below `/runs`, and `POST /events` for their traces.
@@ -24,7 +23,7 @@ pub fn router(faults: Faults) -> Router {
     Router::new()
         .route("/faults", get(list).post(inject).delete(heal_all))
         .route("/faults/history", get(history))
-        .route("/faults/forms", get(async || Json(FORMS)))
+        .route("/faults/forms", get(async || Json(catalog::usages())))
         .route("/faults/{id}", delete(heal))
         .route("/events", post(add_events))
         .with_state(faults)

@@ -11,8 +11,9 @@ use skein_model::node_faults::NodeFaults;
 use skein_testbed::{NodeSpec, NodeView, Testbed};
 
 use crate::error::ChaosError;
+use crate::family::AffectedMachine;
 use crate::fault::Fault;
-use crate::node_faults::{AffectedMachine, node_faults};
+use crate::node_faults::node_faults;
 use crate::rules::rules;
 
 /// The timeout for setting the faults of a node.

@@ -2,7 +2,7 @@
 
 use skein_api_client::{Call, Client, path};
 
-use crate::fault::{ActiveJson, InjectJson};
+use crate::json::{ActiveJson, InjectJson};
 
 const FAULTS: &str = "/skein/v1/testbed/faults";
 

@@ -9,20 +9,21 @@ use skein_api_client::ErrorChain;
 use skein_events::{Event, SpanRef, now_us};
 use skein_model::NodeName;
 use skein_model::random::Seed;
-use skein_testbed::{NodeSpec, NodeView, ProcessState, Testbed, TestbedError};
+use skein_testbed::{NodeView, Testbed, TestbedError};
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use crate::apply::AppliedFaults;
 use crate::error::ChaosError;
-use crate::fault::{ActiveJson, Fault, InjectJson, MachineFault, NodeFault};
+use crate::family::{AffectedMachine, HealingStage};
+use crate::fault::Fault;
 use crate::history::{Export, FaultEventJson, History};
 use crate::inventory::KnownMachine;
-use crate::node_faults::AffectedMachine;
+use crate::json::{ActiveJson, InjectJson};
+use crate::place;
 use crate::resolve::{Resolved, resolve};
 use crate::sent_faults::SentFaults;
-use crate::{lookup, place};
 
 /// The pause before faults that could not be set are sent again.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -151,7 +152,7 @@ impl Faults {
         let nodes = self.0.testbed.nodes();
         let news = self.with(|table| {
             table.remove_ended(&nodes);
-            table.history.news(&specs(&nodes))
+            table.history.news(&place::specs(&nodes))
         });
         sent_faults.update(&self.0.testbed, &nodes, news).await;
     }
@@ -172,8 +173,8 @@ impl Faults {
         let mut resolved =
             resolve(testbed, fault, Seed::new(seed.unwrap_or_else(|| fastrand::u64(..)))).await?;
         let id = self.next_id();
-        resolved.app_faults.iter_mut().for_each(|app_fault| app_fault.id = id);
-        let ids = resolved.machines.iter().map(|machine| machine.identity.id).collect();
+        resolved.resolution.app_faults.iter_mut().for_each(|app_fault| app_fault.id = id);
+        let ids = resolved.resolution.machines.iter().map(|machine| machine.identity.id).collect();
         let span = self.with(|table| table.history.begin(id, resolved.fault.clone(), ids, now_us()));
         // The nodes must know the fault before they see its first effect.
         self.tell_nodes().await;
@@ -201,12 +202,13 @@ impl Faults {
 
     /// Causes a fault at one node after the other. If that fails at one, the earlier ones are healed.
     async fn cause_at_each_node(&self, resolved: &mut Resolved) -> Result<(), ChaosError> {
+        let testbed = &self.0.testbed;
         let mut parts = resolved.fault.for_each_node();
         if parts.len() == 1 {
-            return self.cause(&mut resolved.fault, &resolved.machines).await;
+            return resolved.fault.cause(testbed, &resolved.resolution.machines).await;
         }
         for index in 0..parts.len() {
-            if let Err(error) = self.cause(&mut parts[index], &resolved.machines).await {
+            if let Err(error) = parts[index].cause(testbed, &resolved.resolution.machines).await {
                 self.undo(&parts[..index]).await?;
                 return Err(error);
             }
@@ -214,41 +216,15 @@ impl Faults {
         Ok(())
     }
 
-    /// Undoes [`Self::cause`] at all nodes at once, since a node that starts may need the others for a quorum.
+    /// Undoes [`Fault::cause`] at all nodes at once, since a node that starts may need the others for a quorum.
     async fn undo(&self, parts: &[Fault]) -> Result<(), TestbedError> {
-        join_all(parts.iter().map(|part| undo_at_node(&self.0.testbed, part))).await.into_iter().collect()
-    }
-
-    /// Does the part of a fault that no node imitates.
-    async fn cause(&self, fault: &mut Fault, machines: &[KnownMachine]) -> Result<(), ChaosError> {
-        let testbed = &self.0.testbed;
-        match fault {
-            Fault::Kill { node } => testbed.kill(node).await?,
-            Fault::Pause { node } => testbed.pause(node).await?,
-            Fault::Drain { node } => drain(testbed, node).await?,
-            Fault::Restart { node } => drop(testbed.restart(node).await?),
-            Fault::Restore { node } => testbed.restore_cluster_store(node).await?,
-            Fault::Clone { node } => testbed.start_copy(node).await?,
-            Fault::CrashActor { node, actor } => *actor = lookup::crash_actor(testbed, node, actor).await?,
-            Fault::Machine { effect: MachineFault::Crash, .. } => {
-                for target in machines {
-                    lookup::crash(testbed, target).await?;
-                }
-            }
-            Fault::Expire { host } => lookup::check_host(testbed, host).await?,
-            Fault::Link { .. }
-            | Fault::AppLink { .. }
-            | Fault::Connections { .. }
-            | Fault::Machine { .. }
-            | Fault::Inside { .. } => {}
-        }
-        Ok(())
+        join_all(parts.iter().map(|part| part.undo(&self.0.testbed))).await.into_iter().collect()
     }
 
     /// Lists a fault that lasts, and sends it to the nodes that imitate it.
     async fn activate(&self, id: u64, active: Active) -> Result<ActiveJson, ChaosError> {
         if active.resolved.fault.is_momentary() {
-            if !active.resolved.app_faults.is_empty() {
+            if !active.resolved.resolution.app_faults.is_empty() {
                 // The nodes reset connections when they get the fault.
                 self.with(|table| table.active.insert(id, active.clone()));
                 let applied = self.apply().await;
@@ -259,7 +235,7 @@ impl Faults {
         self.with(|table| table.active.insert(id, active.clone()));
         // Any other fault has already changed its node. It has to be listed, although another node may refuse earlier
         // changes of its own faults.
-        let applied = if active.resolved.fault.is_imitated() { self.apply().await } else { Ok(()) };
+        let applied = if active.resolved.fault.family().is_imitated() { self.apply().await } else { Ok(()) };
         // This is also needed after an error, because the fault may stay listed.
         if let Some(at) = active.heals_at {
             self.heal_at(id, at);
@@ -337,23 +313,24 @@ impl Faults {
         self.remove(number).await?;
         self.with(|table| table.history.on_ended(number, now_us()));
         self.tell_nodes().await;
-        if let Fault::Inside { node, effect: NodeFault::Stall } = &active.resolved.fault {
-            let starts = place::words(node).map(|name| self.start_if_ended_by_watchdog(name));
+
+        let fault = &active.resolved.fault;
+        if fault.family().trips_watchdog() {
+            let names = place::words(fault.node().unwrap_or_default());
+            let starts = names.map(|name| self.start_if_ended_by_watchdog(name));
             join_all(starts).await.into_iter().collect::<Result<(), _>>()?;
         }
         Ok(describe(number, &active, false))
     }
 
-    fn has_ended(&self, name: &str) -> bool {
-        find(&self.0.testbed.nodes(), name).is_some_and(NodeView::has_exited)
-    }
-
-    /// Starts a node whose process has ended without the fault `kill`.
+    /// Starts a node whose process has ended, unless another fault keeps it dead.
     async fn start_if_ended_by_watchdog(&self, name: &str) -> Result<(), TestbedError> {
-        let kill = Fault::Kill { node: name.to_owned() };
-        if self.has_ended(name)
-            && self.list().iter().all(|active| !active.fault.for_each_node().contains(&kill))
-        {
+        let has_ended = find(&self.0.testbed.nodes(), name).is_some_and(NodeView::has_exited);
+        let keeps_it_dead = |ActiveJson { fault, .. }: &ActiveJson| {
+            fault.family().keeps_nodes_dead()
+                && place::words(fault.node().unwrap_or_default()).any(|node| node == name)
+        };
+        if has_ended && !self.list().iter().any(keeps_it_dead) {
             self.0.testbed.restart(name).await?;
         }
         Ok(())
@@ -364,36 +341,18 @@ impl Faults {
     /// # Errors
     /// The first failure. The remaining faults are healed nevertheless.
     pub async fn heal_all(&self) -> Result<Vec<ActiveJson>, ChaosError> {
-        let rank = |fault: &ActiveJson| match fault.fault {
-            // Its healing may start the node, like that of `kill`.
-            Fault::Inside { effect: NodeFault::Stall, ref node }
-                if place::words(node).any(|name| self.has_ended(name)) =>
-            {
-                3
-            }
-            Fault::Link { .. }
-            | Fault::AppLink { .. }
-            | Fault::Connections { .. }
-            | Fault::Machine { .. }
-            | Fault::Inside { .. }
-            | Fault::Expire { .. } => 0,
-            Fault::Pause { .. } => 1,
-            Fault::Drain { .. }
-            | Fault::Restart { .. }
-            | Fault::Restore { .. }
-            | Fault::Clone { .. }
-            | Fault::CrashActor { .. } => 2,
-            Fault::Kill { .. } => 3,
-        };
-        let mut by_rank: BTreeMap<u8, Vec<String>> = BTreeMap::new();
-        for fault in self.list() {
-            by_rank.entry(rank(&fault)).or_default().push(fault.id);
+        let nodes = self.0.testbed.nodes();
+        let mut by_stage: BTreeMap<HealingStage, Vec<String>> = BTreeMap::new();
+        for ActiveJson { id, fault, .. } in self.list() {
+            by_stage.entry(fault.family().healing_stage(&nodes)).or_default().push(id);
         }
+
         // Dead nodes start together, since each may need the others for a quorum.
         let mut results = Vec::new();
-        for ids in by_rank.values() {
+        for ids in by_stage.values() {
             results.extend(join_all(ids.iter().map(|id| self.heal(id))).await);
         }
+
         let mut healed = Vec::new();
         let mut failed = None;
         for result in results {
@@ -431,8 +390,11 @@ impl Faults {
                     machine: known.identity.id,
                     node: known.node.clone(),
                 };
-                faults.push((resolved.fault.clone(), resolved.machines.iter().map(affected).collect()));
-                app_faults.extend_from_slice(&resolved.app_faults);
+                faults.push((
+                    resolved.fault.clone(),
+                    resolved.resolution.machines.iter().map(affected).collect(),
+                ));
+                app_faults.extend_from_slice(&resolved.resolution.app_faults);
             }
         });
         applied.update(&self.0.testbed, &faults, &app_faults).await
@@ -447,41 +409,8 @@ impl Inner {
     }
 }
 
-/// Drains a node. Ends the drain if it fails, for example because a request is in flight for too long.
-async fn drain(testbed: &Testbed, node: &str) -> Result<(), TestbedError> {
-    let drained = testbed.drain(node).await;
-    if matches!(drained, Err(TestbedError::Call { .. }))
-        && let Err(error) = testbed.undrain(node).await
-    {
-        tracing::warn!(%error, node, "a failed drain could not be ended");
-    }
-    drained
-}
-
-fn specs(nodes: &[NodeView]) -> Vec<NodeSpec> {
-    nodes.iter().map(|node| node.spec.clone()).collect()
-}
-
 fn find<'a>(nodes: &'a [NodeView], name: &str) -> Option<&'a NodeView> {
     nodes.iter().find(|node| node.spec.name.as_str() == name)
-}
-
-async fn undo_at_node(testbed: &Testbed, fault: &Fault) -> Result<(), TestbedError> {
-    match fault {
-        Fault::Kill { node } => testbed.restart(node).await.map(drop),
-        Fault::Pause { node } => testbed.resume(node).await,
-        Fault::Drain { node } => testbed.undrain(node).await,
-        Fault::Restart { .. }
-        | Fault::Restore { .. }
-        | Fault::Clone { .. }
-        | Fault::CrashActor { .. }
-        | Fault::Link { .. }
-        | Fault::AppLink { .. }
-        | Fault::Connections { .. }
-        | Fault::Machine { .. }
-        | Fault::Inside { .. }
-        | Fault::Expire { .. } => Ok(()),
-    }
 }
 
 impl Active {
@@ -490,32 +419,16 @@ impl Active {
         let mut parts = self.resolved.fault.for_each_node();
         parts.retain(|part| {
             let node = part.node().and_then(|name| find(nodes, name));
-            let current =
+            let same_process =
                 node.filter(|node| self.incarnations.get(&node.spec.name) == Some(&node.incarnation));
-            match part {
-                Fault::AppLink { .. }
-                | Fault::Connections { .. }
-                | Fault::Machine { .. }
-                | Fault::Expire { .. } => true,
-                Fault::Restart { .. }
-                | Fault::Restore { .. }
-                | Fault::Clone { .. }
-                | Fault::CrashActor { .. } => false,
-                Fault::Link { from, to, .. } => {
-                    [from, to].iter().all(|place| place.find(&specs(nodes)).is_ok())
-                }
-                Fault::Inside { .. } => node.is_some(),
-                Fault::Kill { .. } => current.is_some_and(NodeView::has_exited),
-                Fault::Pause { .. } => current.is_some_and(|node| node.process_state == ProcessState::Paused),
-                Fault::Drain { .. } => current.is_some_and(|node| !node.has_exited()),
-            }
+            part.family().remains(nodes, same_process)
         });
         parts
     }
 }
 
 fn describe(id: u64, active: &Active, is_ongoing: bool) -> ActiveJson {
-    let Resolved { fault, machines, warning, .. } = &active.resolved;
+    let Resolved { fault, resolution } = &active.resolved;
     let remaining_ms =
         active.heals_at.map(|at| at.saturating_duration_since(Instant::now()).as_millis() as u64);
     ActiveJson {
@@ -524,8 +437,8 @@ fn describe(id: u64, active: &Active, is_ongoing: bool) -> ActiveJson {
         fault: fault.clone(),
         heals_in_ms: if is_ongoing { remaining_ms } else { None },
         active: is_ongoing,
-        machines: machines.iter().map(|machine| machine.identity.id).collect(),
+        machines: resolution.machines.iter().map(|machine| machine.identity.id).collect(),
         span: Some(active.span),
-        warning: warning.clone(),
+        warning: resolution.warning.clone(),
     }
 }

@@ -1,15 +1,21 @@
-//! The faults that can be injected into a testbed.
+//! A fault of any family, as JSON has it.
 
 use std::fmt;
+use std::ops::{Deref, DerefMut};
 
-use serde::de::value::MapAccessDeserializer;
-use serde::de::{self, MapAccess, Visitor};
-use serde::{Deserialize, Deserializer, Serialize};
-use skein_events::SpanRef;
-use skein_model::MachineId;
-use skein_model::fault::LinkRule;
-use skein_testbed::NodeSpec;
+use serde::{Deserialize, Serialize};
+use skein_model::random::Seed;
+use skein_testbed::{NodeSpec, Testbed, TestbedError};
 
+use crate::error::ChaosError;
+use crate::family::{Family, Resolution};
+use crate::inventory::KnownMachine;
+use crate::kinds::certificate::Expire;
+use crate::kinds::connection::{ConnectionFault, Connections};
+use crate::kinds::inside::{Inside, NodeFault};
+use crate::kinds::link::{AppLink, Link, LinkFault};
+use crate::kinds::machine::{Machine, MachineFault};
+use crate::kinds::node::{Node, ProcessFault};
 use crate::place::{self, Place};
 
 /// Each `node` is a list with commas of nodes, regions, `leader` and `random`. An injected fault has only nodes there.
@@ -147,11 +153,16 @@ impl Fault {
 
     /// The fault as it is if it has a duration: `reset` then goes on.
     #[must_use]
-    pub fn lasting(mut self) -> Self {
-        if let Self::Connections { effect: effect @ ConnectionFault::Reset, .. } = &mut self {
-            *effect = ConnectionFault::KeepResetting;
-        }
-        self
+    pub fn lasting(self) -> Self {
+        let mut family = self.family();
+        family.make_lasting();
+        family.into()
+    }
+
+    /// The same fault between Machines instead of nodes.
+    pub(crate) fn between_apps(self) -> Self {
+        let Self::Link { from, to, one_way, effect } = self else { return self };
+        Self::AppLink { from, to, one_way, effect }
     }
 
     /// Replaces the nodes of a fault of nodes.
@@ -175,297 +186,170 @@ impl Fault {
 
     /// Whether the fault is over as soon as it has been injected, so that there is nothing to heal.
     pub fn is_momentary(&self) -> bool {
-        matches!(
-            self,
-            Self::Restart { .. }
-                | Self::Restore { .. }
-                | Self::Clone { .. }
-                | Self::CrashActor { .. }
-                | Self::Machine { effect: MachineFault::Crash, .. }
-                | Self::Connections { effect: ConnectionFault::Reset, .. }
-        )
-    }
-
-    /// Whether nodes imitate the fault. The testbed causes all others itself.
-    pub(crate) fn is_imitated(&self) -> bool {
-        match self {
-            Self::Link { .. }
-            | Self::AppLink { .. }
-            | Self::Connections { .. }
-            | Self::Machine { .. }
-            | Self::Inside { .. }
-            | Self::Expire { .. } => true,
-            Self::Kill { .. }
-            | Self::Pause { .. }
-            | Self::Restart { .. }
-            | Self::Restore { .. }
-            | Self::Clone { .. }
-            | Self::CrashActor { .. }
-            | Self::Drain { .. } => false,
-        }
+        self.family().is_momentary()
     }
 
     /// Returns a description of the value that is out of range, or `None` if all values are valid. Faults
     /// from the API and from files are checked with this.
     pub fn problem(&self) -> Option<&'static str> {
-        match self {
-            Self::Link { effect, .. } | Self::AppLink { effect, .. } => effect.problem(),
-            Self::Connections { one_way, effect, .. } => {
-                (*one_way && *effect != ConnectionFault::Refuse).then_some("reset has no option --one-way")
+        self.family().problem()
+    }
+
+    /// See [`Family::resolve`].
+    pub(crate) async fn resolve(
+        &mut self,
+        testbed: &Testbed,
+        rng: &mut Seed,
+    ) -> Result<Resolution, ChaosError> {
+        let mut family = self.family();
+        let resolution = family.resolve(testbed, rng).await?;
+        *self = family.into();
+        Ok(resolution)
+    }
+
+    /// See [`Family::cause`].
+    pub(crate) async fn cause(
+        &mut self,
+        testbed: &Testbed,
+        machines: &[KnownMachine],
+    ) -> Result<(), ChaosError> {
+        let mut family = self.family();
+        family.cause(testbed, machines).await?;
+        *self = family.into();
+        Ok(())
+    }
+
+    /// See [`Family::undo`].
+    pub(crate) async fn undo(&self, testbed: &Testbed) -> Result<(), TestbedError> {
+        self.family().undo(testbed).await
+    }
+
+    /// Returns a copy of the fault in the type of its family.
+    pub(crate) fn family(&self) -> OfFamily {
+        let of_node = |node, effect| OfFamily::Node(Node { effect, node });
+        match self.clone() {
+            Self::Kill { node } => of_node(node, ProcessFault::Kill),
+            Self::Pause { node } => of_node(node, ProcessFault::Pause),
+            Self::Restart { node } => of_node(node, ProcessFault::Restart),
+            Self::Restore { node } => of_node(node, ProcessFault::Restore),
+            Self::Clone { node } => of_node(node, ProcessFault::Clone),
+            Self::Drain { node } => of_node(node, ProcessFault::Drain),
+            Self::CrashActor { node, actor } => of_node(node, ProcessFault::CrashActor { actor }),
+            Self::AppLink { from, to, one_way, effect } => {
+                OfFamily::AppLink(AppLink(Link { from, to, one_way, effect }))
             }
-            Self::Machine { effect, .. } => effect.problem(),
-            Self::Inside { effect, .. } => effect.problem(),
-            Self::Kill { .. }
-            | Self::Pause { .. }
-            | Self::Restart { .. }
-            | Self::Restore { .. }
-            | Self::Clone { .. }
-            | Self::CrashActor { .. }
-            | Self::Drain { .. }
-            | Self::Expire { .. } => None,
-        }
-    }
-}
-
-/// The effect on the TCP connections between Machines.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum ConnectionFault {
-    /// Both ends of each open connection get a reset. This fault needs no healing.
-    Reset,
-    /// The same happens to each new connection too.
-    KeepResetting,
-    /// New connections are refused, and open ones stay.
-    Refuse,
-}
-
-/// The effect on a Machine.
-#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
-#[serde(tag = "effect", rename_all = "snake_case")]
-pub enum MachineFault {
-    /// The first process is killed (SIGKILL). The restart policy of the Machine decides what follows.
-    Crash,
-    /// All processes are stopped (SIGSTOP). Healing continues them (SIGCONT).
-    Hang,
-    /// All processes are stopped for a share of the time.
-    Slow {
-        /// The share, above 0 and below 1.
-        share: f64,
-    },
-    FailChecks,
-}
-
-impl MachineFault {
-    fn problem(self) -> Option<&'static str> {
-        match self {
-            Self::Slow { share } => (!(share > 0.0 && share < 1.0))
-                .then_some("a slow Machine is stopped for more than 0% and less than 100% of the time"),
-            Self::Crash | Self::Hang | Self::FailChecks => None,
-        }
-    }
-}
-
-/// The effect on a part of a node.
-#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
-#[serde(tag = "effect", rename_all = "snake_case")]
-pub enum NodeFault {
-    /// The wall clock is wrong.
-    Skew {
-        /// How many milliseconds the clock is ahead; negative if it is behind.
-        ahead_ms: i64,
-    },
-    DiskFull,
-    DiskSlow {
-        /// How much longer each write takes until it is durable, in milliseconds.
-        delay_ms: u64,
-    },
-    /// The upstream DNS servers do not answer.
-    DnsDead,
-    /// The upstream DNS servers are slow.
-    DnsSlow {
-        /// How much later the servers answer, in milliseconds.
-        delay_ms: u64,
-    },
-    /// The node publishes a gossip value that no node can read.
-    Poison,
-    /// The threads that handle requests are blocked, as in a deadlock. The API keeps running. Healing starts the
-    /// node again if its watchdog has ended it.
-    Stall,
-    /// The threads that handle requests are busy with other work for a share of the time.
-    Overload {
-        /// The share, above 0 and below 1.
-        share: f64,
-    },
-    /// The node's view of the cluster is not updated: the thread that applies changes is blocked.
-    Freeze,
-    /// The node checks the certificates of all nodes as if more time had passed.
-    Age {
-        /// The additional time, in days.
-        days: u32,
-    },
-}
-
-impl NodeFault {
-    fn problem(self) -> Option<&'static str> {
-        const HOUR_MS: u64 = 3_600_000;
-        const YEAR_MS: u64 = 8_760 * HOUR_MS;
-        match self {
-            Self::Skew { ahead_ms } => (!(1..=YEAR_MS).contains(&ahead_ms.unsigned_abs()))
-                .then_some("a clock is between 1ms and 8760h (a year) ahead or behind"),
-            Self::DiskSlow { delay_ms } | Self::DnsSlow { delay_ms } => {
-                (!(1..=HOUR_MS).contains(&delay_ms)).then_some("a delay is between 1ms and 1h")
+            Self::Link { from, to, one_way, effect } => OfFamily::Link(Link { from, to, one_way, effect }),
+            Self::Connections { from, to, one_way, effect } => {
+                OfFamily::Connections(Connections { from, to, one_way, effect })
             }
-            Self::Overload { share } => (!(share > 0.0 && share < 1.0))
-                .then_some("an overloaded node is busy for more than 0% and less than 100% of the time"),
-            Self::Age { days } => {
-                (!(1..=36_500).contains(&days)).then_some("an age is between 1d and 36500d")
-            }
-            Self::DiskFull | Self::DnsDead | Self::Poison | Self::Stall | Self::Freeze => None,
+            Self::Machine { machine, place, effect } => OfFamily::Machine(Machine { machine, place, effect }),
+            Self::Inside { node, effect } => OfFamily::Inside(Inside { node, effect }),
+            Self::Expire { host } => OfFamily::Expire(Expire { host }),
         }
     }
 }
 
-/// The effect on each packet of a link.
-#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
-#[serde(tag = "link", rename_all = "snake_case")]
-pub enum LinkFault {
-    /// All packets are dropped.
-    Partition,
-    /// Packets are delayed.
-    Latency {
-        /// The delay in each affected direction, in microseconds.
-        delay_us: u64,
-        /// The maximum additional random delay, in microseconds.
-        #[serde(default)]
-        jitter_us: u64,
-    },
-    /// Packets are dropped at random.
-    Loss {
-        /// The probability, from 0 to 1.
-        share: f64,
-        /// The mean number of packets that are lost in a row.
-        #[serde(default, skip_serializing_if = "Option::is_none")]
-        burst: Option<u64>,
-    },
-    /// Packets are duplicated at random.
-    Duplicate {
-        /// The probability, from 0 to 1.
-        share: f64,
-    },
-    /// Packets overtake earlier packets at random.
-    Reorder {
-        /// The probability, from 0 to 1.
-        share: f64,
-    },
-    /// The bandwidth is limited.
-    Rate {
-        /// The limit in bytes per second, at least 1.
-        bytes: u64,
-    },
+impl fmt::Display for Fault {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.family().fmt(f)
+    }
 }
 
-impl LinkFault {
-    /// Returns the rule that the sending node applies to the link.
-    pub fn rule(self) -> LinkRule {
-        let none = LinkRule::default();
+/// A fault in the type of its family.
+pub(crate) enum OfFamily {
+    Node(Node),
+    Link(Link),
+    AppLink(AppLink),
+    Connections(Connections),
+    Machine(Machine),
+    Inside(Inside),
+    Expire(Expire),
+}
+
+impl Deref for OfFamily {
+    type Target = dyn Family;
+
+    fn deref(&self) -> &Self::Target {
         match self {
-            Self::Partition => LinkRule { cut: true, ..none },
-            Self::Latency { delay_us, jitter_us } => LinkRule { delay_us, jitter_us, ..none },
-            Self::Loss { share, burst } => {
-                LinkRule { loss: share, loss_burst: burst.unwrap_or_default(), ..none }
-            }
-            Self::Duplicate { share } => LinkRule { duplicate: share, ..none },
-            Self::Reorder { share } => LinkRule { reorder: share, ..none },
-            Self::Rate { bytes } => LinkRule { rate: bytes, ..none },
+            Self::Node(fault) => fault,
+            Self::Link(fault) => fault,
+            Self::AppLink(fault) => fault,
+            Self::Connections(fault) => fault,
+            Self::Machine(fault) => fault,
+            Self::Inside(fault) => fault,
+            Self::Expire(fault) => fault,
         }
     }
+}
 
-    /// Returns a description of the value that is out of range, or `None` if all values are valid. Faults
-    /// from the API and from files are checked with this.
-    pub fn problem(self) -> Option<&'static str> {
-        // One hour. Use a partition for longer delays; their sums could overflow.
-        const LONGEST_US: u64 = 3_600_000_000;
+impl DerefMut for OfFamily {
+    fn deref_mut(&mut self) -> &mut Self::Target {
         match self {
-            Self::Partition => None,
-            Self::Latency { delay_us, jitter_us } => (delay_us > LONGEST_US || jitter_us > LONGEST_US)
-                .then_some("a packet is held back for an hour at most"),
-            Self::Loss { burst: Some(0 | 1_001..), .. } => Some("a burst has 1 to 1000 packets"),
-            Self::Loss { share, .. } | Self::Duplicate { share } | Self::Reorder { share } => {
-                (!(0.0..=1.0).contains(&share)).then_some("a share of packets is 0% to 100%")
-            }
-            Self::Rate { bytes } => (bytes == 0).then_some("a rate is at least one byte per second"),
+            Self::Node(fault) => fault,
+            Self::Link(fault) => fault,
+            Self::AppLink(fault) => fault,
+            Self::Connections(fault) => fault,
+            Self::Machine(fault) => fault,
+            Self::Inside(fault) => fault,
+            Self::Expire(fault) => fault,
         }
     }
 }
 
-/// A request to inject a fault.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct InjectJson {
-    /// The fault, as an object or in the words of the command line.
-    #[serde(deserialize_with = "object_or_text")]
-    pub fault: Fault,
-    /// The time after which the fault is healed automatically, in milliseconds. Without this field the
-    /// fault lasts until it is healed through the API.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub for_ms: Option<u64>,
-    /// Decides what `random` stands for. Without it, each injection chooses anew.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub seed: Option<u64>,
-}
-
-/// Deserializes a fault from an object, or from a string such as `partition iad lhr`.
-fn object_or_text<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Fault, D::Error> {
-    struct ObjectOrText;
-    impl<'de> Visitor<'de> for ObjectOrText {
-        type Value = Fault;
-        fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-            f.write_str("a fault, as an object or a string such as \"partition iad lhr\"")
-        }
-        fn visit_str<E: de::Error>(self, text: &str) -> Result<Fault, E> {
-            text.parse().map_err(E::custom)
-        }
-        fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<Fault, A::Error> {
-            Fault::deserialize(MapAccessDeserializer::new(map))
+impl From<OfFamily> for Fault {
+    fn from(fault: OfFamily) -> Self {
+        match fault {
+            OfFamily::Node(fault) => fault.into(),
+            OfFamily::Link(fault) => fault.into(),
+            OfFamily::AppLink(AppLink(link)) => Self::from(link).between_apps(),
+            OfFamily::Connections(fault) => fault.into(),
+            OfFamily::Machine(fault) => fault.into(),
+            OfFamily::Inside(fault) => fault.into(),
+            OfFamily::Expire(fault) => fault.into(),
         }
     }
-    deserializer.deserialize_any(ObjectOrText)
 }
 
-/// An injected fault.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct ActiveJson {
-    /// The id for `chaos heal`: `f1`, `f2`, …
-    pub id: String,
-    /// The fault as it is written on the command line, such as `pause iad-1`.
-    pub text: String,
-    pub fault: Fault,
-    /// The time until the fault is healed automatically, in milliseconds, or `null` if that is not planned.
-    pub heals_in_ms: Option<u64>,
-    /// Whether the fault is still active. A restart, for example, is over at once.
-    pub active: bool,
-    /// The affected Machines, for a fault of Machines.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub machines: Vec<MachineId>,
-    /// The span of its injection; `None` from a testbed of an earlier version.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub span: Option<SpanRef>,
-    /// Why the fault can have no effect.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub warning: Option<String>,
+impl From<Node> for Fault {
+    fn from(Node { effect, node }: Node) -> Self {
+        match effect {
+            ProcessFault::Kill => Self::Kill { node },
+            ProcessFault::Pause => Self::Pause { node },
+            ProcessFault::Restart => Self::Restart { node },
+            ProcessFault::Restore => Self::Restore { node },
+            ProcessFault::Clone => Self::Clone { node },
+            ProcessFault::Drain => Self::Drain { node },
+            ProcessFault::CrashActor { actor } => Self::CrashActor { node, actor },
+        }
+    }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+impl From<Link> for Fault {
+    fn from(Link { from, to, one_way, effect }: Link) -> Self {
+        Self::Link { from, to, one_way, effect }
+    }
+}
 
-    #[test]
-    fn request_names_the_fault_as_an_object_or_as_text() {
-        let parse = serde_json::from_str::<InjectJson>;
-        let text = parse(r#"{"fault":"partition iad lhr","for_ms":5}"#).unwrap();
-        let object =
-            parse(r#"{"fault":{"kind":"link","from":"iad","to":"lhr","link":"partition"},"for_ms":5}"#);
-        assert_eq!(text, object.unwrap());
-        let error = parse(r#"{"fault":"partition"}"#).unwrap_err().to_string();
-        assert!(error.contains("usage: partition PLACE"), "{error}");
+impl From<Connections> for Fault {
+    fn from(Connections { from, to, one_way, effect }: Connections) -> Self {
+        Self::Connections { from, to, one_way, effect }
+    }
+}
+
+impl From<Machine> for Fault {
+    fn from(Machine { machine, place, effect }: Machine) -> Self {
+        Self::Machine { machine, place, effect }
+    }
+}
+
+impl From<Inside> for Fault {
+    fn from(Inside { node, effect }: Inside) -> Self {
+        Self::Inside { node, effect }
+    }
+}
+
+impl From<Expire> for Fault {
+    fn from(Expire { host }: Expire) -> Self {
+        Self::Expire { host }
     }
 }

@@ -9,9 +9,8 @@ use skein_model::event::{FaultUpdate, KnownFault, Link};
 use skein_model::{MachineId, NodeName};
 use skein_testbed::NodeSpec;
 
-use crate::fault::{Fault, NodeFault};
+use crate::fault::Fault;
 use crate::place;
-use crate::rules::rules;
 
 /// The events that are kept.
 const MAX_EVENTS: usize = 200;
@@ -137,7 +136,7 @@ impl History {
                     link: Link { to: traced.id, text: format!("the fault `{}`", traced.fault) },
                     nodes,
                     machines: traced.machines.clone(),
-                    affects_requests: affects_requests(&traced.fault),
+                    affects_requests: traced.fault.family().affects_requests(),
                     start_us: traced.start_us,
                     end_us: traced.end_us,
                 });
@@ -159,35 +158,13 @@ impl History {
 
 /// For each node: the node that has the fault, or the peers to which its links have it, in either direction.
 fn affected_nodes(fault: &Fault, nodes: &[NodeSpec]) -> Vec<Vec<NodeName>> {
-    let mut fault = fault.clone();
-    if let Fault::Link { one_way, .. } = &mut fault {
-        *one_way = false;
-        // A place is unknown only after its nodes were removed.
-        let tables = rules([&fault], nodes).unwrap_or_default();
-        return tables.into_iter().map(|links| links.into_iter().map(|link| link.peer).collect()).collect();
+    if let Some(peers) = fault.family().affected_peers(nodes) {
+        return peers;
     }
+
     let names = || place::words(fault.node().unwrap_or_default());
     let own = nodes.iter().filter(|node| names().any(|name| name == node.name.as_str()));
     vec![own.map(|node| node.name.clone()).collect(); nodes.len()]
-}
-
-fn affects_requests(fault: &Fault) -> bool {
-    match fault {
-        Fault::Kill { .. }
-        | Fault::Pause { .. }
-        | Fault::Restart { .. }
-        | Fault::Restore { .. }
-        | Fault::CrashActor { .. }
-        | Fault::Drain { .. }
-        | Fault::Link { .. }
-        | Fault::AppLink { .. }
-        | Fault::Connections { .. }
-        | Fault::Machine { .. } => true,
-        Fault::Inside { effect, .. } => {
-            matches!(effect, NodeFault::Stall | NodeFault::Overload { .. } | NodeFault::Freeze)
-        }
-        Fault::Clone { .. } | Fault::Expire { .. } => false,
-    }
 }
 
 #[cfg(test)]

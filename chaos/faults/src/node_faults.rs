@@ -1,16 +1,10 @@
 //! Translates faults to the faults inside each node.
 
+use skein_model::NodeName;
 use skein_model::node_faults::NodeFaults;
-use skein_model::{MachineId, NodeName};
 
-use crate::fault::{Fault, MachineFault, NodeFault};
-use crate::place;
-
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct AffectedMachine {
-    pub(crate) machine: MachineId,
-    pub(crate) node: NodeName,
-}
+use crate::family::AffectedMachine;
+use crate::fault::Fault;
 
 /// Returns the combined faults inside `node`. Each fault comes with the Machines that it affects.
 pub(crate) fn node_faults<'a>(
@@ -19,59 +13,14 @@ pub(crate) fn node_faults<'a>(
 ) -> NodeFaults {
     let mut combined = NodeFaults::default();
     for (fault, targets) in faults {
-        match fault {
-            Fault::Inside { node: affected, effect }
-                if place::words(affected).any(|name| name == node.as_str()) =>
-            {
-                add_effect(&mut combined, *effect);
-            }
-            Fault::Machine { effect, .. } => {
-                for target in targets.iter().filter(|target| target.node == *node) {
-                    let machine = combined.machines.entry(target.machine).or_default();
-                    match effect {
-                        MachineFault::Crash => {}
-                        MachineFault::Hang => machine.stopped = 1.0,
-                        MachineFault::Slow { share } => machine.stopped = machine.stopped.max(*share),
-                        MachineFault::FailChecks => machine.checks_fail = true,
-                    }
-                }
-            }
-            Fault::Expire { host } => drop(combined.expired_certificates.insert(host.clone())),
-            Fault::Inside { .. }
-            | Fault::Kill { .. }
-            | Fault::Pause { .. }
-            | Fault::Restart { .. }
-            | Fault::Restore { .. }
-            | Fault::Clone { .. }
-            | Fault::CrashActor { .. }
-            | Fault::Drain { .. }
-            | Fault::Link { .. }
-            | Fault::AppLink { .. }
-            | Fault::Connections { .. } => {}
-        }
+        fault.family().add_to(&mut combined, node, targets);
     }
     combined
 }
 
-fn add_effect(faults: &mut NodeFaults, effect: NodeFault) {
-    match effect {
-        NodeFault::Skew { ahead_ms } => {
-            faults.clock_ahead_ms = faults.clock_ahead_ms.saturating_add(ahead_ms);
-        }
-        NodeFault::DiskFull => faults.disk.full = true,
-        NodeFault::DiskSlow { delay_ms } => faults.disk.delay_ms = faults.disk.delay_ms.max(delay_ms),
-        NodeFault::DnsDead => faults.dns.dead = true,
-        NodeFault::DnsSlow { delay_ms } => faults.dns.delay_ms = faults.dns.delay_ms.max(delay_ms),
-        NodeFault::Stall => faults.stalled = true,
-        NodeFault::Overload { share } => faults.overloaded = faults.overloaded.max(share),
-        NodeFault::Freeze => faults.frozen = true,
-        NodeFault::Age { days } => faults.certificate_age_days = faults.certificate_age_days.max(days),
-        NodeFault::Poison => faults.unreadable_gossip = true,
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use skein_model::MachineId;
     use skein_model::node_faults::MachineFaults;
 
     use super::*;

@@ -1,44 +1,10 @@
-//! The text form of faults, which can be parsed and printed: `partition iad lhr --one-way`, `latency iad
-//! lhr 200ms --jitter 20ms`.
+//! Splits the text of a fault, such as `latency iad lhr 200ms --jitter 20ms`, and gives it to the parser of its family.
 
 use std::str::FromStr;
 
-use crate::fault::{ConnectionFault, Fault, LinkFault, MachineFault, NodeFault};
-use crate::place::{self, Place};
-use crate::units::{days, micros, millis, offset_ms, percent, rate};
-
-/// The form of each fault, for the help and for error messages.
-pub const FORMS: [&str; 29] = [
-    "kill NODE",
-    "pause NODE",
-    "restart NODE",
-    "drain NODE",
-    "stall NODE",
-    "overload NODE 90%",
-    "freeze NODE",
-    "age NODE 3650d",
-    "clone NODE",
-    "restore NODE",
-    "crash-actor NODE ACTOR",
-    "partition PLACE [PLACE] [--one-way]",
-    "latency PLACE PLACE 200ms [--jitter 20ms] [--one-way]",
-    "loss PLACE PLACE 10% [--burst 8] [--one-way]",
-    "duplicate PLACE PLACE 10% [--one-way]",
-    "reorder PLACE PLACE 10% [--one-way]",
-    "rate PLACE PLACE 1mbit [--one-way]",
-    "jitter PLACE PLACE 50ms [--one-way]",
-    "reset PLACE PLACE",
-    "refuse PLACE PLACE [--one-way]",
-    "crash MACHINE|APP [REGION]",
-    "hang MACHINE|APP [REGION]",
-    "slow MACHINE|APP [REGION] 90%",
-    "fail-checks MACHINE|APP [REGION]",
-    "skew NODE +5s",
-    "disk NODE full, or: disk NODE slow 200ms",
-    "dns NODE dead, or: dns NODE slow 2s",
-    "expire HOST",
-    "poison NODE",
-];
+use crate::catalog;
+use crate::fault::Fault;
+use crate::form::{Arguments, Form};
 
 /// The reason why a string is not a valid fault.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -52,7 +18,7 @@ pub enum ParseFaultError {
 }
 
 fn forms() -> String {
-    FORMS.map(|form| format!("  {form}")).join("\n")
+    Vec::from_iter(catalog::usages().iter().map(|usage| format!("  {usage}"))).join("\n")
 }
 
 impl FromStr for Fault {
@@ -62,140 +28,46 @@ impl FromStr for Fault {
         // People put spaces after the commas of a list.
         let text = text.split(',').map(str::trim).collect::<Vec<_>>().join(",");
         let mut words = text.split_whitespace();
-        let kind = words.next().unwrap_or_default();
-        let form = FORMS.iter().find(|form| form.split(' ').next() == Some(kind));
-        let Some(form) = form else {
-            return Err(ParseFaultError::Kind(kind.chars().take(80).collect()));
+        let name = words.next().unwrap_or_default();
+        let Some((form, parse)) = catalog::find(name) else {
+            return Err(ParseFaultError::Kind(name.chars().take(80).collect()));
         };
-        let form_error = |problem: String| ParseFaultError::Form { problem, form };
-        let mut arguments = Arguments::default();
-        while let Some(word) = words.next() {
-            match word {
-                "--one-way" => arguments.one_way = true,
-                "--jitter" => arguments.jitter = Some(words.next().unwrap_or_default()),
-                "--burst" => arguments.burst = Some(words.next().unwrap_or_default()),
-                option if option.starts_with("--") => {
-                    return Err(form_error(format!("{kind} has no option {option}")));
-                }
-                word => arguments.words.push(word),
-            }
+
+        let form_error = |problem: String| ParseFaultError::Form { problem, form: form.usage };
+        let arguments = split(form, words).map_err(form_error)?;
+        let fault = parse(&arguments).map_err(form_error)?;
+
+        if arguments.one_way && fault.places().is_none() {
+            return Err(form_error(format!("{name} has no option --one-way")));
         }
-        arguments.fault(kind).map_err(form_error)
+        match fault.problem() {
+            Some(problem) => Err(form_error(problem.to_owned())),
+            None => Ok(fault),
+        }
     }
 }
 
-#[derive(Default)]
-struct Arguments<'a> {
-    words: Vec<&'a str>,
-    one_way: bool,
-    jitter: Option<&'a str>,
-    burst: Option<&'a str>,
-}
-
-impl Arguments<'_> {
-    fn fault(self, kind: &str) -> Result<Fault, String> {
-        if self.jitter.is_some() && kind != "latency" {
-            return Err(format!("{kind} has no option --jitter"));
-        }
-        if self.burst.is_some() && kind != "loss" {
-            return Err(format!("{kind} has no option --burst"));
-        }
-        let fault = self.parse(kind)?;
-        if self.one_way && fault.places().is_none() {
-            return Err(format!("{kind} has no option --one-way"));
-        }
-        fault.problem().map_or(Ok(fault), |problem| Err(problem.to_owned()))
-    }
-
-    fn parse(&self, kind: &str) -> Result<Fault, String> {
-        let inside = |node: &str, effect| Ok(Fault::Inside { node: node.to_owned(), effect });
-        match (kind, self.words.as_slice()) {
-            ("kill", [node]) => Ok(Fault::Kill { node: (*node).to_owned() }),
-            ("pause", [node]) => Ok(Fault::Pause { node: (*node).to_owned() }),
-            ("restart", [node]) => Ok(Fault::Restart { node: (*node).to_owned() }),
-            ("drain", [node]) => Ok(Fault::Drain { node: (*node).to_owned() }),
-            ("partition", [from]) => Ok(self.link(from, "everyone", LinkFault::Partition)),
-            ("partition", [from, to]) => Ok(self.link(from, to, LinkFault::Partition)),
-            ("latency", [from, to, delay]) => {
-                let delay_us = micros(delay)?;
-                let jitter_us = self.jitter.map(micros).transpose()?.unwrap_or_default();
-                Ok(self.link(from, to, LinkFault::Latency { delay_us, jitter_us }))
-            }
-            ("jitter", [from, to, jitter]) => {
-                Ok(self.link(from, to, LinkFault::Latency { delay_us: 0, jitter_us: micros(jitter)? }))
-            }
-            ("loss", [from, to, share]) => {
-                let burst = self
-                    .burst
-                    .map(str::parse)
-                    .transpose()
-                    .map_err(|_| "--burst takes a number of packets")?;
-                Ok(self.link(from, to, LinkFault::Loss { share: percent(share)?, burst }))
-            }
-            ("duplicate", [from, to, share]) => {
-                Ok(self.link(from, to, LinkFault::Duplicate { share: percent(share)? }))
-            }
-            ("reorder", [from, to, share]) => {
-                Ok(self.link(from, to, LinkFault::Reorder { share: percent(share)? }))
-            }
-            ("rate", [from, to, amount]) => Ok(self.link(from, to, LinkFault::Rate { bytes: rate(amount)? })),
-            ("reset", [from, to]) => Ok(self.connections(from, to, ConnectionFault::Reset)),
-            ("refuse", [from, to]) => Ok(self.connections(from, to, ConnectionFault::Refuse)),
-            ("crash", [machine, place @ ..]) => machine_fault(machine, place, MachineFault::Crash),
-            ("hang", [machine, place @ ..]) => machine_fault(machine, place, MachineFault::Hang),
-            ("fail-checks", [machine, place @ ..]) => machine_fault(machine, place, MachineFault::FailChecks),
-            ("slow", [machine, place @ .., share]) => {
-                machine_fault(machine, place, MachineFault::Slow { share: percent(share)? })
-            }
-            ("skew", [node, offset]) => inside(node, NodeFault::Skew { ahead_ms: offset_ms(offset)? }),
-            ("disk", [node, "full"]) => inside(node, NodeFault::DiskFull),
-            ("disk", [node, "slow", delay]) => inside(node, NodeFault::DiskSlow { delay_ms: millis(delay)? }),
-            ("dns", [node, "dead"]) => inside(node, NodeFault::DnsDead),
-            ("dns", [node, "slow", delay]) => inside(node, NodeFault::DnsSlow { delay_ms: millis(delay)? }),
-            ("stall", [node]) => inside(node, NodeFault::Stall),
-            ("overload", [node, share]) => inside(node, NodeFault::Overload { share: percent(share)? }),
-            ("freeze", [node]) => inside(node, NodeFault::Freeze),
-            ("age", [node, age]) => inside(node, NodeFault::Age { days: days(age)? }),
-            ("restore", [node]) => Ok(Fault::Restore { node: (*node).to_owned() }),
-            ("clone", [node]) => Ok(Fault::Clone { node: (*node).to_owned() }),
-            ("crash-actor", [node, actor @ ..]) if !actor.is_empty() => {
-                Ok(Fault::CrashActor { node: (*node).to_owned(), actor: actor.join(" ") })
-            }
-            ("poison", [node]) => inside(node, NodeFault::Poison),
-            ("expire", [host]) => Ok(Fault::Expire { host: host.trim_end_matches('.').to_lowercase() }),
-            (_, words) => Err(unexpected_arguments(kind, words)),
+/// Separates the options from the other words after the name of a fault.
+fn split<'a>(form: Form, mut words: impl Iterator<Item = &'a str>) -> Result<Arguments<'a>, String> {
+    let name = form.name();
+    let mut arguments = Arguments { name, ..Arguments::default() };
+    while let Some(word) = words.next() {
+        if word == "--one-way" {
+            arguments.one_way = true;
+        } else if catalog::options_with_values().any(|option| option == word) {
+            arguments.options.insert(word, words.next().unwrap_or_default());
+        } else if word.starts_with("--") {
+            return Err(format!("{name} has no option {word}"));
+        } else {
+            arguments.words.push(word);
         }
     }
 
-    fn connections(&self, from: &str, to: &str, effect: ConnectionFault) -> Fault {
-        Fault::Connections {
-            from: from.to_owned().into(),
-            to: to.to_owned().into(),
-            one_way: self.one_way,
-            effect,
-        }
+    let mut given = catalog::options_with_values().filter(|option| arguments.options.contains_key(option));
+    if let Some(option) = given.find(|option| form.options_with_values().all(|own| own != *option)) {
+        return Err(format!("{name} has no option {option}"));
     }
-
-    fn link(&self, from: &str, to: &str, effect: LinkFault) -> Fault {
-        let place = |text: &str| Place::from(text.to_owned());
-        Fault::Link { from: place(from), to: place(to), one_way: self.one_way, effect }
-    }
-}
-
-fn machine_fault(machine: &str, place: &[&str], effect: MachineFault) -> Result<Fault, String> {
-    let (machine, place) = match place {
-        [] => place::split_narrowing(machine),
-        [place] => (machine, Some(*place)),
-        [_, _, ..] => return Err(format!("{} words are too many", place.len() + 1)),
-    };
-    Ok(Fault::Machine { machine: machine.to_owned(), place: place.map(str::to_owned), effect })
-}
-
-fn unexpected_arguments(kind: &str, words: &[&str]) -> String {
-    match words {
-        [] => format!("{kind} needs an argument"),
-        _ => format!("{kind} does not accept {:?}", words.join(" ").chars().take(80).collect::<String>()),
-    }
+    Ok(arguments)
 }
 
 #[cfg(test)]
@@ -203,6 +75,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::{LinkFault, MachineFault, NodeFault};
 
     fn parsed(text: &str) -> Fault {
         text.parse().unwrap()

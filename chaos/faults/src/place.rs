@@ -5,7 +5,7 @@ use std::fmt;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
-use skein_testbed::NodeSpec;
+use skein_testbed::{NodeSpec, NodeView};
 
 /// The word that stands for the node that leads the cluster store when a fault is injected.
 pub const LEADER: &str = "leader";
@@ -52,6 +52,10 @@ pub fn names_node(word: &str, node: &NodeSpec) -> bool {
 /// Whether `word` stands for some of these nodes.
 pub fn stands_for_nodes(word: &str, nodes: &[NodeSpec]) -> bool {
     [LEADER, RANDOM].contains(&word) || nodes.iter().any(|node| names_node(word, node))
+}
+
+pub(crate) fn specs(nodes: &[NodeView]) -> Vec<NodeSpec> {
+    nodes.iter().map(|node| node.spec.clone()).collect()
 }
 
 impl UnknownPlace {

@@ -6,8 +6,9 @@ use skein_api_types::LinkJson;
 use skein_model::fault::LinkRule;
 use skein_testbed::NodeSpec;
 
+use crate::family::DirectedRule;
 use crate::fault::Fault;
-use crate::place::{Place, UnknownPlace};
+use crate::place::UnknownPlace;
 
 /// Returns the combined link rules of all `faults`, for each of `nodes` in order.
 ///
@@ -22,29 +23,12 @@ pub fn rules<'a>(
 ) -> Result<Vec<Vec<LinkJson>>, UnknownPlace> {
     let mut tables: Vec<BTreeMap<usize, LinkRule>> = vec![BTreeMap::new(); nodes.len()];
     for fault in faults {
-        let Fault::Link { from, to, one_way, effect } = fault else { continue };
-        let mut senders = from.find(nodes)?;
-        let mut receivers = to.find(nodes)?;
-        match (from, to) {
-            (Place::Named(_), Place::Everyone) => receivers.retain(|node| !senders.contains(node)),
-            (Place::Everyone, Place::Named(_)) => senders.retain(|node| !receivers.contains(node)),
-            (Place::Named(_), Place::Named(_)) | (Place::Everyone, Place::Everyone) => {}
-        }
-        // If the places overlap, a link occurs twice. Its rule is applied once.
-        let mut links = Vec::new();
-        for (&a, &b) in senders.iter().flat_map(|a| receivers.iter().map(move |b| (a, b))) {
-            links.push((a, b));
-            if !one_way {
-                links.push((b, a));
-            }
-        }
-        links.sort_unstable();
-        links.dedup();
-        for (sender, receiver) in links.into_iter().filter(|(a, b)| a != b) {
-            let rule = tables[sender].entry(receiver).or_default();
-            *rule = rule.plus(&effect.rule());
+        for DirectedRule { sender, receiver, rule } in fault.family().link_rules(nodes)? {
+            let combined = tables[sender].entry(receiver).or_default();
+            *combined = combined.plus(&rule);
         }
     }
+
     let link = |(peer, rule): (usize, LinkRule)| LinkJson { peer: nodes[peer].name.clone(), rule };
     Ok(tables.into_iter().map(|table| table.into_iter().map(link).collect()).collect())
 }

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::str::FromStr;
 use std::time::Duration;
 
+use skein_faults::{Card, Target, deck};
 use skein_model::random::Seed;
 use skein_model::{AppName, Random as _, RegionCode};
 
@@ -17,42 +18,8 @@ const FAULTS_PER_RUN: usize = 5;
 /// The least duration of a fault, unless the scenario waits longer for an answer.
 const SHORTEST: Duration = Duration::from_secs(3);
 
-/// What a fault is applied to.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Target {
-    Node,
-    TwoRegions,
-    TestedApp,
-    OtherApp,
-    /// A tested app and what it may call.
-    Dependency,
-    /// The Machines of one app in two regions.
-    Replicas,
-}
-
-/// Each fault, with `_` in the place of its target.
-const CARDS: [(Target, &str); 17] = [
-    (Target::Node, "kill _"),
-    (Target::Node, "pause _"),
-    (Target::Node, "restart _"),
-    (Target::TwoRegions, "partition _"),
-    (Target::TwoRegions, "latency _ 300ms --jitter 100ms"),
-    (Target::TwoRegions, "loss _ 10%"),
-    (Target::TestedApp, "crash _"),
-    (Target::TestedApp, "hang _"),
-    (Target::OtherApp, "crash _"),
-    (Target::OtherApp, "hang _"),
-    (Target::OtherApp, "slow _ 80%"),
-    (Target::Dependency, "partition _"),
-    (Target::Dependency, "latency _ 100ms"),
-    (Target::Dependency, "reset _"),
-    (Target::Dependency, "refuse _"),
-    (Target::Replicas, "partition _"),
-    (Target::Replicas, "latency _ 500ms"),
-];
-
 /// The two words by which a card can be asked for: its group and its fault.
-fn words_of((target, form): (Target, &'static str)) -> [&'static str; 2] {
+fn words_of(Card { target, form }: Card) -> [&'static str; 2] {
     let group = match target {
         Target::Node => "nodes",
         Target::TwoRegions => "links",
@@ -77,7 +44,7 @@ impl FromStr for FaultKinds {
     type Err = UnknownKind;
 
     fn from_str(list: &str) -> Result<Self, UnknownKind> {
-        let known: BTreeSet<&str> = CARDS.into_iter().flat_map(words_of).collect();
+        let known: BTreeSet<&str> = deck().into_iter().flat_map(words_of).collect();
         let words: BTreeSet<String> = place::words(list).map(|word| word.trim().to_lowercase()).collect();
         match words.iter().find(|word| !known.contains(word.as_str())) {
             Some(word) => Err(UnknownKind { word: word.clone(), known: Vec::from_iter(known).join(", ") }),
@@ -105,7 +72,7 @@ impl Drawer {
         seed: u64,
     ) -> Option<Self> {
         let mut cards = Vec::new();
-        for card @ (target, form) in CARDS {
+        for card @ Card { target, form } in deck() {
             let is_wanted = kinds.0.is_empty() || words_of(card).iter().any(|word| kinds.0.contains(*word));
             let is_possible = !(is_portable && matches!(target, Target::Dependency | Target::Replicas));
             let fault = |words: String| {
