@@ -57,6 +57,9 @@ pub struct RunRecord {
 /// The requests of one load.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct LoadRecord {
+    /// Its `name` in the scenario, or else its number. It is part of the ids of its findings.
+    #[serde(default)]
+    pub key: String,
     pub name: String,
     /// Whether its method changes data.
     pub writes: bool,

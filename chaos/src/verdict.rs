@@ -1,12 +1,13 @@
 //! The two verdicts of a run: whether the faults happened, and whether the app survived them.
 
+mod ids;
 mod requests;
 mod workloads;
 
 pub(crate) use self::requests::failure_lines;
 use self::workloads::Judge;
 use crate::record::{Finding, RunRecord, Verdicts, ViolationRecord};
-use crate::scenario::{ExpectedCount, StepRole};
+use crate::scenario::{Counted, ExpectedCount, StepRole};
 use crate::units::seconds;
 
 impl RunRecord {
@@ -15,7 +16,7 @@ impl RunRecord {
     pub fn with_failed_cleanup(mut self, error: String) -> Self {
         self.violations.push(ViolationRecord {
             at_ms: self.length_ms,
-            invariant: "the effects of the scenario are undone".into(),
+            invariant: ids::CLEANUP.into(),
             seen: error,
             times: 1,
             explanation: Vec::new(),
@@ -27,26 +28,30 @@ impl RunRecord {
 
 /// Judges a run by what was recorded. The verdicts in `record` are ignored.
 pub fn judge(record: &RunRecord) -> Verdicts {
-    Verdicts {
-        happened: check_faults(record),
-        survived: check_expectations(record),
-        not_checked: not_checked(record),
-    }
+    let mut happened = check_faults(record);
+    let mut survived = check_expectations(record);
+    ids::number_repetitions(&mut happened);
+    ids::number_repetitions(&mut survived);
+
+    Verdicts { happened, survived, not_checked: not_checked(record) }
 }
 
 /// Checks that nodes and links confirm every fault.
 fn check_faults(record: &RunRecord) -> Vec<Finding> {
     const UNUSED: &str = "nothing used what it breaks, or it was healed too early: let it last longer";
     let findings = record.faults.iter().map(|fault| {
+        let id = format!("fault.{}", fault.text);
         let expected = format!("{} at {}", fault.text, seconds(fault.at_ms));
         // `check_healings` reports the faults that could not be healed.
         match (fault.error.as_ref().filter(|_| !fault.healing_failed), &fault.seen) {
-            (Some(error), _) => Finding::failed(expected, error.clone(), Vec::new()),
+            (Some(error), _) => Finding::failed(id, expected, error.clone(), Vec::new()),
             (None, Some(confirmation)) => Finding::held(
+                id,
                 expected,
                 format!("{}, after {}", confirmation.text, seconds(confirmation.after_ms)),
             ),
             (None, None) => Finding::failed(
+                id,
                 expected,
                 "no node and no link saw an effect of it".into(),
                 vec![fault.warning.as_deref().unwrap_or(UNUSED).to_owned()],
@@ -111,6 +116,7 @@ fn not_checked(record: &RunRecord) -> Vec<String> {
 }
 
 fn check_regions(record: &RunRecord) -> Option<Finding> {
+    const ID: &str = "served_from";
     let allowed: Vec<&str> = record.expect.served_from.iter().map(|region| region.as_str()).collect();
     if allowed.is_empty() {
         return None;
@@ -123,25 +129,27 @@ fn check_regions(record: &RunRecord) -> Option<Finding> {
     let elsewhere = answers.iter().any(|(region, _)| !allowed.contains(&region.as_str()));
     let expected = format!("only Machines in {} answer", allowed.join(", "));
     if answers.is_empty() {
-        return Some(Finding::new(expected, false, "no Machine has answered".into()));
+        return Some(Finding::new(ID, expected, false, "no Machine has answered".into()));
     }
-    Some(Finding::new(expected, !elsewhere, observed))
+    Some(Finding::new(ID, expected, !elsewhere, observed))
 }
 
 fn check_starts(record: &RunRecord) -> Option<Finding> {
+    const ID: &str = "machines_started";
     let most = record.expect.machines_started?;
     let starts = &record.starts;
     let expected = format!("at most {most} Machines are started");
     if starts.len() <= most as usize {
-        return Some(Finding::held(expected, starts.len().to_string()));
+        return Some(Finding::held(ID, expected, starts.len().to_string()));
     }
     let line = |start: &crate::record::StartRecord| {
         format!("{} ({}) at {}", start.machine, start.region, seconds(start.at_ms))
     };
-    Some(Finding::failed(expected, starts.len().to_string(), starts.iter().take(20).map(line).collect()))
+    Some(Finding::failed(ID, expected, starts.len().to_string(), starts.iter().take(20).map(line).collect()))
 }
 
 fn check_repetitions(record: &RunRecord) -> Option<Finding> {
+    const ID: &str = "repeated_requests";
     let most = record.expect.repeated_requests?;
     let expected = match most {
         0 => "no write is executed twice".to_owned(),
@@ -149,14 +157,19 @@ fn check_repetitions(record: &RunRecord) -> Option<Finding> {
     };
     let Some(writes) = &record.writes else {
         let how = "let the app answer GET /writes with a JSON list of the Fly-Request-Id of each write that it has executed";
-        return Some(Finding::failed(expected, "the app does not list its writes".into(), vec![how.into()]));
+        return Some(Finding::failed(
+            ID,
+            expected,
+            "the app does not list its writes".into(),
+            vec![how.into()],
+        ));
     };
     let observed = format!("{} of {} executed writes", writes.repeated.len(), writes.executed);
     if writes.repeated.len() as u64 <= most {
-        return Some(Finding::held(expected, observed));
+        return Some(Finding::held(ID, expected, observed));
     }
     let evidence = writes.repeated.iter().take(10).map(|id| format!("skein explain {id}")).collect();
-    Some(Finding::failed(expected, observed, evidence))
+    Some(Finding::failed(ID, expected, observed, evidence))
 }
 
 fn check_count(limits: &ExpectedCount, seen: Option<u64>) -> Finding {
@@ -167,16 +180,25 @@ fn check_count(limits: &ExpectedCount, seen: Option<u64>) -> Finding {
         (None, Some(_)) => format!("at most {most}"),
         (_, None) => format!("at least {least}"),
     };
+    let id = match &limits.counted {
+        Counted::Metric(name) => format!("count.metric.{name}"),
+        Counted::Log(text) => format!("count.log.{text}"),
+    };
     let expected = format!("{} is {range}", limits.counted);
     let Some(seen) = seen else {
         let how = "`/metrics` of a node lists the names; a metric appears with its first value";
-        return Finding::failed(expected, "no node has this metric".into(), vec![how.into()]);
+        return Finding::failed(id, expected, "no node has this metric".into(), vec![how.into()]);
     };
-    Finding::new(expected, (least..=most).contains(&seen), seen.to_string())
+    Finding::new(id, expected, (least..=most).contains(&seen), seen.to_string())
 }
 
 fn check_steps(record: &RunRecord) -> Vec<Finding> {
     let findings = record.steps.iter().map(|step| {
+        let id = match step.role {
+            StepRole::Step => format!("step.{}", step.text),
+            StepRole::Load => format!("step.load.{}", step.text),
+            StepRole::Check => format!("step.check.{}", step.text),
+        };
         let within = step.within_ms.map(|limit| format!(" within {}", seconds(limit))).unwrap_or_default();
         let expected = match &step.fails_with {
             _ if step.killed => format!("`{}` does not fail before it is killed", step.text),
@@ -184,13 +206,13 @@ fn check_steps(record: &RunRecord) -> Vec<Finding> {
             Some(words) => format!("`{}` is refused{within}: {words}", step.text),
         };
         let finding = match (&step.error, step.ended_ms) {
-            (Some(error), _) => Finding::failed(expected, error.clone(), Vec::new()),
+            (Some(error), _) => Finding::failed(id, expected, error.clone(), Vec::new()),
             (None, Some(ended)) => {
                 let took_ms = ended.saturating_sub(step.at_ms);
                 let held = step.within_ms.is_none_or(|limit| took_ms <= limit);
-                Finding::new(expected, held, format!("after {}", seconds(took_ms)))
+                Finding::new(id, expected, held, format!("after {}", seconds(took_ms)))
             }
-            (None, None) => Finding::failed(expected, "it did not end before the run".into(), Vec::new()),
+            (None, None) => Finding::failed(id, expected, "it did not end before the run".into(), Vec::new()),
         };
         let lines: Vec<&str> = step.output.trim_end().lines().collect();
         let last = &lines[lines.len().saturating_sub(if finding.held { 5 } else { 40 })..];
@@ -203,13 +225,15 @@ fn check_steps(record: &RunRecord) -> Vec<Finding> {
 fn check_healings(record: &RunRecord) -> Vec<Finding> {
     let unhealed = record.faults.iter().filter(|fault| fault.healing_failed);
     let findings = unhealed.map(|fault| {
+        let id = format!("healed.{}", fault.text);
         let expected = format!("{} at {} is healed", fault.text, seconds(fault.at_ms));
-        Finding::failed(expected, fault.error.clone().unwrap_or_default(), Vec::new())
+        Finding::failed(id, expected, fault.error.clone().unwrap_or_default(), Vec::new())
     });
     findings.collect()
 }
 
 fn check_agreement(record: &RunRecord) -> Option<Finding> {
+    const ID: &str = "agree_within";
     let limit = record.expect.agree_within.as_millis() as u64;
     let expected = format!("all nodes agree {} after healing", seconds(limit));
     let slowest = record.agreements.iter().max_by_key(|agreement| agreement.after_ms.unwrap_or(u64::MAX))?;
@@ -223,9 +247,9 @@ fn check_agreement(record: &RunRecord) -> Option<Finding> {
         (None, None) => "they still disagreed at the end of the run".into(),
     };
     if slowest.after_ms.is_some_and(|after| after <= limit) {
-        return Some(Finding::held(expected, observed));
+        return Some(Finding::held(ID, expected, observed));
     }
-    Some(Finding::failed(expected, observed, slowest.difference.iter().cloned().collect()))
+    Some(Finding::failed(ID, expected, observed, slowest.difference.iter().cloned().collect()))
 }
 
 fn check_invariants(record: &RunRecord) -> Vec<Finding> {
@@ -235,7 +259,8 @@ fn check_invariants(record: &RunRecord) -> Vec<Finding> {
             times => format!("first at {}, {times} times", seconds(violation.at_ms)),
         };
         let evidence = [when].into_iter().chain(violation.explanation.iter().cloned()).collect();
-        Finding::failed(violation.invariant.clone(), violation.seen.clone(), evidence)
+        let id = ids::of_invariant(&violation.invariant);
+        Finding::failed(id, violation.invariant.clone(), violation.seen.clone(), evidence)
     });
     findings.collect()
 }

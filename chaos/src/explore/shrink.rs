@@ -92,7 +92,7 @@ mod tests {
             lasts: Some(Duration::from_secs(4)),
             fault: format!("hang {name}").parse().unwrap(),
         };
-        let finding = Finding::new(String::new(), false, String::new());
+        let finding = Finding::new("", String::new(), false, String::new());
         let mut shrinker = Shrinker::new(Schedule(('a'..='f').zip(1..).map(fault).collect()), &finding);
         while let Some(candidate) = shrinker.next_candidate() {
             let has = |cause: &&str| {

@@ -18,6 +18,10 @@ pub struct Verdicts {
 /// The result of one check.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Finding {
+    /// Identifies the expectation, such as `requests.p99`. It is unique in a run, and depends neither on the wording
+    /// nor on what was observed.
+    #[serde(default)]
+    pub id: String,
     /// What had to hold.
     pub expected: String,
     pub held: bool,
@@ -68,8 +72,9 @@ impl Verdicts {
 }
 
 impl Finding {
-    pub(crate) fn new(expected: String, held: bool, observed: String) -> Self {
+    pub(crate) fn new(id: impl Into<String>, expected: String, held: bool, observed: String) -> Self {
         Self {
+            id: id.into(),
             expected,
             held,
             observed,
@@ -80,12 +85,17 @@ impl Finding {
         }
     }
 
-    pub(crate) fn held(expected: String, observed: String) -> Self {
-        Self::new(expected, true, observed)
+    pub(crate) fn held(id: impl Into<String>, expected: String, observed: String) -> Self {
+        Self::new(id, expected, true, observed)
     }
 
-    pub(crate) fn failed(expected: String, observed: String, evidence: Vec<String>) -> Self {
-        Self { evidence, ..Self::new(expected, false, observed) }
+    pub(crate) fn failed(
+        id: impl Into<String>,
+        expected: String,
+        observed: String,
+        evidence: Vec<String>,
+    ) -> Self {
+        Self { evidence, ..Self::new(id, expected, false, observed) }
     }
 
     pub(crate) fn shown_by(self, request: Option<&Failure>) -> Self {

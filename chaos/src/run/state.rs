@@ -483,6 +483,7 @@ impl RunState {
     pub(super) fn end(&mut self, scenario: &Scenario, length: Duration) -> (Traffic, Vec<LoadRecord>) {
         self.end_agreement(None);
         let record = |(index, (load, traffic)): (usize, (&Load, TrafficLog))| LoadRecord {
+            key: load.order.name.clone().unwrap_or_else(|| (index + 1).to_string()),
             name: load
                 .order
                 .name

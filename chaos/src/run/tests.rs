@@ -666,3 +666,38 @@ fn run_waits_for_the_nodes_as_long_as_they_may_disagree_and_no_longer() {
     assert!(!observed.state.awaits_agreement(at(64_000), at(8_000)));
     assert_eq!(observed.end().verdicts.outcome(), Outcome::Failed);
 }
+
+#[test]
+fn each_expectation_has_an_id_of_its_own_that_does_not_depend_on_times() {
+    let ids = |delay_ms: u64| {
+        let mut observed = Observed::new(&format!(
+            "{KILL}[[load]]\nrate = '1/s'\nexpect.p50 = '1s'\n[[load]]\nname = 'cart'\nrate = '1/s'\nexpect.p99 = '1s'\n\
+             [[step]]\nat = '1s'\nrun = 'deploy hello'\n[expect]\nfailed_percent = 1\nlost_nodes = 0\n"
+        ));
+        for at_ms in [1_000 + delay_ms, 2_000 + delay_ms] {
+            observed.state.on_step(at(at_ms), &observed.scenario.steps[0]);
+        }
+        let mut one_is_dead = healthy_cluster(3_750 + delay_ms);
+        one_is_dead.nodes.values_mut().flatten().next().unwrap().peers[2].alive = false;
+        observed.fault(3_000 + delay_ms, 8_000, [one_is_dead]);
+
+        let Verdicts { happened, survived, .. } = observed.end().verdicts;
+        happened.into_iter().chain(survived).map(|finding| finding.id).collect::<Vec<_>>()
+    };
+
+    assert_eq!(
+        ids(0),
+        [
+            "fault.kill nrt-1",
+            "requests.answered",
+            "requests.failed_percent",
+            "load.1.p50",
+            "load.cart.p99",
+            "step.deploy hello",
+            "step.deploy hello#2",
+            "agree_within",
+            "invariant.lost_nodes",
+        ]
+    );
+    assert_eq!(ids(700), ids(0));
+}

@@ -247,7 +247,12 @@ impl<'r> Judge<'r> {
         };
         let proof: Vec<ProofStep> = operations.into_iter().map(step).collect();
         let evidence = proof.iter().flat_map(step_lines).chain(self.fault_lines(&proof)).collect();
-        Finding { evidence, proof, ..Finding::new(format!("{}: {rule}", self.workload.name), held, observed) }
+        let id = format!("workload.{}.{rule}", self.workload.name);
+        Finding {
+            evidence,
+            proof,
+            ..Finding::new(id, format!("{}: {rule}", self.workload.name), held, observed)
+        }
     }
 
     /// The faults and steps between the first and the last operation of a proof.
