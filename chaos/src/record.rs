@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use skein_events::SpanRef;
 use skein_model::{AppName, MachineId, NodeName, RegionCode, TraceId};
 
-pub use self::finding::{Finding, Outcome, ProofStep, Verdicts};
+pub use self::finding::{Answer, Finding, Outcome, ProofStep, Verdicts};
 pub use self::workload::{Analysis, OperationRecord, WorkloadRecord};
 use crate::scenario::{Expect, StepRole};
 
@@ -52,6 +52,13 @@ pub struct RunRecord {
     #[serde(default)]
     pub traces: RunTraces,
     pub verdicts: Verdicts,
+}
+
+/// A scenario that could not be run, and so has no record.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NotRun {
+    pub scenario: String,
+    pub error: String,
 }
 
 /// The requests of one load.

@@ -15,6 +15,7 @@ const SIGNS = { fault: ["▶", "warn"], healed: ["■", "ok"], seen: ["", ""], r
 const OUTCOMES = {
   survived: ["✓ Survived", "ok"],
   failed: ["✗ Failed", "bad"],
+  undecided: ["? Can't judge", "warn"],
   not_confirmed: ["? A fault was not confirmed", "warn"],
 };
 
@@ -146,7 +147,7 @@ function timelineRow({ at_ms, kind, text: words }) {
 
 function verdicts({ verdicts: { happened, survived, not_checked }, repeat }) {
   const section = (question, findings) => [
-    h("h3", null, `${question} ${findings.every(({ held }) => held) ? "Yes" : "No"}`),
+    h("h3", null, `${question} ${answer(findings)}`),
     h("ul", null, findings.map(findingRow)),
   ];
   return [
@@ -157,11 +158,17 @@ function verdicts({ verdicts: { happened, survived, not_checked }, repeat }) {
   ];
 }
 
-function findingRow({ expected, held, observed, evidence }) {
+function answer(findings) {
+  if (findings.some(({ held, undecided }) => !held && !undecided)) return "No";
+  return findings.some(({ undecided }) => undecided) ? "Can't judge" : "Yes";
+}
+
+function findingRow({ expected, held, undecided, observed, evidence }) {
+  const [sign, colour] = held ? ["✓", "ok"] : undecided ? ["?", "warn"] : ["✗", "bad"];
   return h(
     "li",
     null,
-    h("span", { class: held ? "text-ok" : "text-bad" }, held ? "✓" : "✗"),
+    h("span", { class: `text-${colour}` }, sign),
     h("div", null, h("b", null, expected), `: ${observed}`, evidence.length > 0 && h("pre", { tabindex: "0" }, evidence.join("\n"))),
   );
 }

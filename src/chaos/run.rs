@@ -19,10 +19,11 @@ use std::process::ExitCode;
 use anyhow::Context as _;
 use clap::Args;
 use serde::Serialize;
-use skein_chaos::{Outcome, RunRecord, builtins, parse_scenario};
+use skein_chaos::{NotRun, Outcome, RunRecord, builtins, parse_scenario};
 
 use self::args::ProjectArgs;
 use self::display::Terminal;
+use self::find::Found;
 pub(crate) use self::once::NOT_RUN;
 use self::once::{FAILED, NOT_CONFIRMED, random_seed, run_one};
 pub(crate) use self::prepare::Interpreter;
@@ -37,7 +38,7 @@ use crate::signals::Signals;
     \x20 0  all faults happened, and the app survived them\n\
     \x20 1  the app or the cluster did not do what the scenario expects, or a fault could not be healed\n\
     \x20 2  a fault was not confirmed by any node or link\n\
-    \x20 3  the scenario could not be run\n\n\
+    \x20 3  the scenario could not be run, or Skein can't judge whether the app survived\n\n\
     Without --cluster, each scenario runs on a cluster of its own.")]
 pub(crate) struct RunArgs {
     /// A scenario that `skein chaos list` shows, a file, or `all`
@@ -57,15 +58,15 @@ pub(crate) struct RunArgs {
 #[derive(Debug, Serialize)]
 struct ResultJson<'r> {
     seed: u64,
-    runs: &'r [RunRecord],
+    runs: Vec<RunJson<'r>>,
     not_run: &'r [NotRun],
 }
 
-/// A scenario that could not be run.
 #[derive(Debug, Serialize)]
-struct NotRun {
-    scenario: String,
-    error: String,
+struct RunJson<'r> {
+    outcome: Outcome,
+    #[serde(flatten)]
+    record: &'r RunRecord,
 }
 
 /// A built-in scenario in `skein chaos list`.
@@ -100,22 +101,21 @@ pub(crate) async fn run(args: RunArgs, ctx: &Ctx, interpreter: Interpreter) -> E
 }
 
 async fn run_all(args: RunArgs, ctx: &Ctx, interpreter: Interpreter) -> anyhow::Result<ExitCode> {
-    // Everything that can be checked in advance is checked before anything starts.
     reports::check(&args.report)?;
-    let context = RunContext::new(args.project, ctx.clone(), interpreter).await?;
-    let mut scenarios = Vec::new();
-    for found in find::scenarios(&args.scenario, &context.project)? {
-        let cannot_run = || format!("the scenario {} can't be run", found.name);
-        prepare::check(&found.scenario, &context.project, context.running.as_ref(), interpreter)
-            .with_context(cannot_run)?;
-        match prepare::check_isolation(&found.scenario, context.running.as_ref()).await {
-            Ok(()) => scenarios.push(found),
-            Err(error) if args.scenario == "all" => {
-                out::note(&format!("warning: {} is left out: {error:#}", found.name))
-            }
-            Err(error) => return Err(error.context(cannot_run())),
+    let (context, scenarios) = match check_scenarios(&args.scenario, args.project, ctx, interpreter).await {
+        Ok(checked) => checked,
+        Err(error) => {
+            out::error(&error);
+            // Otherwise the report of an earlier run would pass for the result of this one.
+            reports::write(
+                &args.report,
+                &[],
+                &[NotRun { scenario: args.scenario, error: format!("{error:#}") }],
+            )?;
+            return Ok(ExitCode::from(NOT_RUN));
         }
-    }
+    };
+
     let seed = args.seed.unwrap_or_else(random_seed);
     let mut signals = Signals::new()?;
     let mut runs = Vec::new();
@@ -134,34 +134,76 @@ async fn run_all(args: RunArgs, ctx: &Ctx, interpreter: Interpreter) -> anyhow::
                 runs.push(record);
             }
             // A signal interrupted the run, and its effects are undone.
-            Ok(None) => return Ok(ExitCode::from(NOT_RUN)),
+            Ok(None) => {
+                not_run
+                    .push(NotRun { scenario: found.name.clone(), error: "the run was interrupted".into() });
+                reports::write(&args.report, &runs, &not_run)?;
+                return Ok(ExitCode::from(NOT_RUN));
+            }
             Err(error) => {
                 out::error(&error);
                 not_run.push(NotRun { scenario: found.name.clone(), error: format!("{error:#}") });
             }
         }
         // Written after each run, so that an interruption leaves the reports of the others.
-        reports::write(&args.report, &runs)?;
+        reports::write(&args.report, &runs, &not_run)?;
     }
     if ctx.json {
-        out::json(&ResultJson { seed, runs: &runs, not_run: &not_run })?;
+        let runs = runs.iter().map(|record| RunJson { outcome: record.verdicts.outcome(), record }).collect();
+        out::json(&ResultJson { seed, runs, not_run: &not_run })?;
     } else {
         display::summary(&runs, &not_run.iter().map(|not| not.scenario.as_str()).collect::<Vec<_>>())?;
     }
-    Ok(exit_code(&runs, !not_run.is_empty()))
+
+    let outcomes: Vec<Outcome> = runs.iter().map(|record| record.verdicts.outcome()).collect();
+    Ok(exit_code(&outcomes, !not_run.is_empty()).into())
 }
 
-/// The exit code of the command: that of a failure if there is one, else that of a scenario that could not be run, else
-/// that of a fault that was not confirmed.
-fn exit_code(runs: &[RunRecord], some_not_run: bool) -> ExitCode {
-    let any_run = |outcome| runs.iter().any(|record| record.verdicts.outcome() == outcome);
-    if any_run(Outcome::Failed) {
-        FAILED.into()
-    } else if some_not_run {
-        NOT_RUN.into()
-    } else if any_run(Outcome::NotConfirmed) {
-        NOT_CONFIRMED.into()
+/// Finds the scenarios, and checks everything that can be checked before anything starts.
+async fn check_scenarios(
+    name: &str,
+    project: ProjectArgs,
+    ctx: &Ctx,
+    interpreter: Interpreter,
+) -> anyhow::Result<(RunContext, Vec<Found>)> {
+    let context = RunContext::new(project, ctx.clone(), interpreter).await?;
+    let mut scenarios = Vec::new();
+    for found in find::scenarios(name, &context.project)? {
+        let cannot_run = || format!("the scenario {} can't be run", found.name);
+        prepare::check(&found.scenario, &context.project, context.running.as_ref(), interpreter)
+            .with_context(cannot_run)?;
+        match prepare::check_isolation(&found.scenario, context.running.as_ref()).await {
+            Ok(()) => scenarios.push(found),
+            Err(error) if name == "all" => {
+                out::note(&format!("warning: {} is left out: {error:#}", found.name))
+            }
+            Err(error) => return Err(error.context(cannot_run())),
+        }
+    }
+    Ok((context, scenarios))
+}
+
+/// The exit code of the command: that of a failure if there is one, else that of a scenario that could not be run or
+/// judged, else that of a fault that was not confirmed.
+fn exit_code(outcomes: &[Outcome], some_not_run: bool) -> u8 {
+    if outcomes.contains(&Outcome::Failed) {
+        FAILED
+    } else if some_not_run || outcomes.contains(&Outcome::Undecided) {
+        NOT_RUN
+    } else if outcomes.contains(&Outcome::NotConfirmed) {
+        NOT_CONFIRMED
     } else {
-        ExitCode::SUCCESS
+        0
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn undecided_run_exits_with_3_unless_another_has_failed() {
+        assert_eq!(exit_code(&[Outcome::Survived, Outcome::NotConfirmed, Outcome::Undecided], false), 3);
+        assert_eq!(exit_code(&[Outcome::Undecided, Outcome::Failed], true), 1);
     }
 }

@@ -25,6 +25,9 @@ pub struct Finding {
     /// What had to hold.
     pub expected: String,
     pub held: bool,
+    /// Whether the run can't tell if it holds. `held` is then false, and `observed` says why.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub undecided: bool,
     /// What was observed.
     pub observed: String,
     /// Further lines that lead to the cause. If it held, only the last output of a command.
@@ -55,19 +58,36 @@ pub enum Outcome {
     Survived,
     /// An expectation did not hold.
     Failed,
+    /// No expectation has failed, and at least one can't be judged.
+    Undecided,
     /// All expectations held, and at least one fault was not confirmed.
     NotConfirmed,
 }
 
 impl Verdicts {
-    /// The result of the run. A failure counts more than a fault without confirmation.
+    /// The result of the run. A failure counts first, then an undecided expectation, then a fault without confirmation.
     pub fn outcome(&self) -> Outcome {
-        let all_held = |findings: &[Finding]| findings.iter().all(|finding| finding.held);
-        match (all_held(&self.survived), all_held(&self.happened)) {
-            (false, _) => Outcome::Failed,
-            (true, false) => Outcome::NotConfirmed,
-            (true, true) => Outcome::Survived,
+        match (Answer::of(&self.survived), Answer::of(&self.happened)) {
+            (Answer::No, _) => Outcome::Failed,
+            (Answer::Undecided, _) => Outcome::Undecided,
+            (Answer::Yes, Answer::No | Answer::Undecided) => Outcome::NotConfirmed,
+            (Answer::Yes, Answer::Yes) => Outcome::Survived,
         }
+    }
+}
+
+/// Whether something holds. The variants are ordered from the best to the worst.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Answer {
+    Yes,
+    Undecided,
+    No,
+}
+
+impl Answer {
+    /// Whether all of these findings hold.
+    pub fn of(findings: &[Finding]) -> Self {
+        findings.iter().map(Finding::answer).max().unwrap_or(Self::Yes)
     }
 }
 
@@ -77,6 +97,7 @@ impl Finding {
             id: id.into(),
             expected,
             held,
+            undecided: false,
             observed,
             evidence: Vec::new(),
             request: None,
@@ -98,6 +119,26 @@ impl Finding {
         Self { evidence, ..Self::new(id, expected, false, observed) }
     }
 
+    /// An expectation that the run can't judge. `observed` says why.
+    pub fn undecided(id: impl Into<String>, expected: String, observed: String) -> Self {
+        Self { undecided: true, ..Self::new(id, expected, false, observed) }
+    }
+
+    /// Whether the expectation is known to be broken.
+    pub fn has_failed(&self) -> bool {
+        !self.held && !self.undecided
+    }
+
+    pub fn answer(&self) -> Answer {
+        if self.held {
+            Answer::Yes
+        } else if self.undecided {
+            Answer::Undecided
+        } else {
+            Answer::No
+        }
+    }
+
     pub(crate) fn shown_by(self, request: Option<&Failure>) -> Self {
         Self { request: request.cloned(), ..self }
     }
@@ -111,5 +152,22 @@ impl ProofStep {
             operations().next()?.start_us / 1_000,
             operations().map(|operation| operation.end_us).max()?.div_ceil(1_000),
         ])
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn failure_counts_before_an_undecided_expectation_and_that_before_an_unconfirmed_fault() {
+        let finding = |held| Finding::new("a", String::new(), held, String::new());
+        let undecided = || Finding::undecided("b", String::new(), String::new());
+        let outcome =
+            |survived| Verdicts { happened: vec![finding(false)], survived, ..Verdicts::default() }.outcome();
+
+        assert_eq!(outcome(vec![undecided(), finding(false)]), Outcome::Failed);
+        assert_eq!(outcome(vec![undecided(), finding(true)]), Outcome::Undecided);
+        assert_eq!(outcome(vec![finding(true)]), Outcome::NotConfirmed);
     }
 }

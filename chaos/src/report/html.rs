@@ -2,18 +2,22 @@
 
 use maud::{DOCTYPE, Markup, PreEscaped, html};
 
-use super::history;
 use super::plot::{Axis, Series, Shape, lanes, plot};
-use crate::record::{FailureKind, Finding, Outcome, RunRecord, TimelineEntry, TimelineEntryKind};
+use super::{history, without_forbidden_characters};
+use crate::record::{
+    Answer, FailureKind, Finding, NotRun, Outcome, RunRecord, TimelineEntry, TimelineEntryKind,
+};
 use crate::units::seconds;
 use crate::verdict::failure_lines;
 
 const STYLE: &str = include_str!("style.css");
 
-pub fn html(runs: &[RunRecord]) -> String {
-    let title = match runs {
-        [run] => run.title.clone(),
-        _ => format!("{} chaos scenarios", runs.len()),
+pub fn html(runs: &[RunRecord], not_run: &[NotRun]) -> String {
+    let count = runs.len() + not_run.len();
+    let title = match (runs, not_run) {
+        ([run], []) => run.title.clone(),
+        ([], [only]) => only.scenario.clone(),
+        _ => format!("{count} chaos scenarios"),
     };
     let page = html! {
         (DOCTYPE)
@@ -25,18 +29,19 @@ pub fn html(runs: &[RunRecord]) -> String {
                 style { (PreEscaped(STYLE)) }
             }
             body {
-                @if runs.len() != 1 {
+                @if count != 1 {
                     h1 { (title) }
-                    (overview(runs))
+                    (overview(runs, not_run))
                 }
                 @for run in runs { (section(run)) }
+                @for scenario in not_run { (error_section(scenario)) }
             }
         }
     };
-    page.into_string()
+    without_forbidden_characters(&page.into_string())
 }
 
-fn overview(runs: &[RunRecord]) -> Markup {
+fn overview(runs: &[RunRecord], not_run: &[NotRun]) -> Markup {
     html! {
         div.panel {
             table {
@@ -50,6 +55,9 @@ fn overview(runs: &[RunRecord]) -> Markup {
                         td.number { (format!("{:.0} ms", run.traffic.p99_ms)) }
                     }
                 }
+                @for NotRun { scenario, .. } in not_run {
+                    tr { td { a href={ "#" (scenario) } { (scenario) } } td { (not_run_badge()) } }
+                }
             }
         }
     }
@@ -59,7 +67,21 @@ fn badge(outcome: Outcome) -> Markup {
     match outcome {
         Outcome::Survived => html! { span.badge.held { "survived" } },
         Outcome::Failed => html! { span.badge.broken { "failed" } },
+        Outcome::Undecided => html! { span.badge.unclear { "can't judge" } },
         Outcome::NotConfirmed => html! { span.badge.unclear { "fault not confirmed" } },
+    }
+}
+
+fn not_run_badge() -> Markup {
+    html! { span.badge.broken { "could not be run" } }
+}
+
+fn error_section(NotRun { scenario, error }: &NotRun) -> Markup {
+    html! {
+        section id=(scenario) {
+            h2 { (scenario) " " (not_run_badge()) }
+            div.panel { pre { (error) } }
+        }
     }
 }
 
@@ -102,14 +124,20 @@ fn failures_id(run: &RunRecord) -> String {
 }
 
 fn findings(question: &str, findings: &[Finding], run: &RunRecord) -> Markup {
-    let all_held = findings.iter().all(|finding| finding.held);
+    let answer = Answer::of(findings);
+    let words = match answer {
+        Answer::Yes => "Yes",
+        Answer::Undecided => "Can't judge",
+        Answer::No => "No",
+    };
     // The page lists the failed requests in a part of their own.
     let failures: Vec<String> = run.traffic.failures.iter().flat_map(failure_lines).collect();
     html! {
-        h3 { (question) " " @if all_held { span.held { "Yes" } } @else { span.broken { "No" } } }
+        h3 { (question) " " span class=(answer_class(answer)) { (words) } }
         ul {
-            @for Finding { expected, held, observed, evidence, example, proof, .. } in findings {
-                li.held[*held].broken[!*held] {
+            @for finding in findings {
+                @let Finding { expected, observed, evidence, example, proof, .. } = finding;
+                li class=(answer_class(finding.answer())) {
                     (expected) ": " strong { (observed) }
                     (history::proof(proof, run))
                     @if !evidence.is_empty() {
@@ -126,6 +154,14 @@ fn findings(question: &str, findings: &[Finding], run: &RunRecord) -> Markup {
                 }
             }
         }
+    }
+}
+
+fn answer_class(answer: Answer) -> &'static str {
+    match answer {
+        Answer::Yes => "held",
+        Answer::Undecided => "unclear",
+        Answer::No => "broken",
     }
 }
 

@@ -1,5 +1,7 @@
 use super::*;
-use crate::record::{Failure, FailureKind, FaultRecord, RunRecord, Second, Traffic, ViolationRecord};
+use crate::record::{
+    Failure, FailureKind, FaultRecord, Finding, NotRun, RunRecord, Second, Traffic, ViolationRecord,
+};
 use crate::verdict::judge;
 
 fn record() -> RunRecord {
@@ -67,7 +69,7 @@ fn record() -> RunRecord {
 
 #[test]
 fn page_is_self_contained_and_shows_texts_as_texts() {
-    let page = html(&[record()]);
+    let page = html(&[record()], &[]);
     assert!(
         page.contains("People &lt;b&gt;write&lt;/b&gt; &amp; read") && !page.contains("<script"),
         "{page}"
@@ -88,7 +90,7 @@ fn broken_promise_is_shown_with_its_story_and_failed_requests_once() {
         explanation: vec!["request 01M: POST /notes".into(), "  1. to a Machine in lhr".into()],
     });
     record.verdicts = judge(&record);
-    let page = html(&[record]);
+    let page = html(&[record], &[]);
     assert!(
         page.contains("<pre>first at 1.0 s, 3 times\nrequest 01M: POST /notes\n  1. to a Machine"),
         "{page}"
@@ -99,11 +101,41 @@ fn broken_promise_is_shown_with_its_story_and_failed_requests_once() {
 
 #[test]
 fn junit_has_a_case_for_each_finding() {
-    let xml = junit(&[record()]);
+    let xml = junit(&[record()], &[]);
     assert!(xml.starts_with("<?xml version=\"1.0\" encoding=\"UTF-8\"?>"), "{xml}");
     assert!(
         xml.contains("failures=\"2\"")
             && xml.contains("<testcase classname=\"test\" name=\"no request fails\">")
     );
     assert!(!xml.contains('\u{1b}') && xml.contains("repeat it: skein chaos run test --seed 7"), "{xml}");
+}
+
+#[test]
+fn undecided_expectation_is_an_error_and_no_pass() {
+    let mut record = record();
+    record.verdicts.happened.clear();
+    record.verdicts.survived =
+        vec![Finding::undecided("a", "nothing is lost".into(), "the list is capped".into())];
+    let runs = [record];
+
+    let xml = junit(&runs, &[]);
+    assert_eq!(xml.matches("tests=\"1\" failures=\"0\" errors=\"1\"").count(), 2, "{xml}");
+    assert!(xml.contains("<error message=\"can't judge: the list is capped\">"), "{xml}");
+
+    let page = html(&runs, &[]);
+    assert!(page.contains(">can't judge</span>") && page.contains(">Can't judge</span>"), "{page}");
+    assert!(page.contains("<li class=\"unclear\">nothing is lost"), "{page}");
+}
+
+#[test]
+fn scenario_that_could_not_be_run_is_an_error() {
+    let not_run = [NotRun { scenario: "shop".into(), error: "no write works\n<h1>\u{ffff}\u{0}500".into() }];
+
+    let xml = junit(&[], &not_run);
+    assert_eq!(xml.matches("tests=\"1\" failures=\"0\" errors=\"1\"").count(), 2, "{xml}");
+    assert!(xml.contains("<error message=\"no write works\">no write works\n&lt;h1&gt;500</error>"), "{xml}");
+
+    for page in [html(&[], &not_run), html(&[record()], &not_run)] {
+        assert!(page.contains("could not be run") && page.contains("&lt;h1&gt;500"), "{page}");
+    }
 }

@@ -7,7 +7,7 @@ use skein_events::{Event, EventKind, SpanRef};
 use skein_model::event::{Link, TraceKind};
 
 use super::explain;
-use crate::record::{ExampleTrace, Failure, Outcome, RunRecord, TracedRequest};
+use crate::record::{Answer, ExampleTrace, Failure, Outcome, RunRecord, TracedRequest};
 use crate::verdict::judge;
 
 /// How long to wait for the spans of an example, in milliseconds.
@@ -25,7 +25,7 @@ pub(super) async fn complete(
     began_us: u64,
     time_text: fn(u64) -> String,
 ) {
-    if record.verdicts.outcome() == Outcome::Failed {
+    if matches!(record.verdicts.outcome(), Outcome::Failed | Outcome::Undecided) {
         if let Err(error) = add_examples(client, record, began_us, time_text).await {
             tracing::warn!(%error, "the report has no example of a trace");
         }
@@ -134,8 +134,12 @@ fn events(record: &RunRecord, root: SpanRef, began_us: u64, now_us: u64) -> Vec<
     }));
     for finding in record.verdicts.happened.iter().chain(&record.verdicts.survived) {
         let text = format!("{}: {}", finding.expected, finding.observed);
-        let mut event =
-            child(EventKind::Verdict, &text, now_us).with_error((!finding.held).then_some("it has not held"));
+        let error = match finding.answer() {
+            Answer::Yes => None,
+            Answer::Undecided => Some("it can't be judged"),
+            Answer::No => Some("it has not held"),
+        };
+        let mut event = child(EventKind::Verdict, &text, now_us).with_error(error);
         event.links.extend(
             finding
                 .example
@@ -147,6 +151,7 @@ fn events(record: &RunRecord, root: SpanRef, began_us: u64, now_us: u64) -> Vec<
     let (outcome, error) = match record.verdicts.outcome() {
         Outcome::Survived => ("the app has survived", None),
         Outcome::Failed => ("an expectation has failed", Some("an expectation has failed")),
+        Outcome::Undecided => ("an expectation can't be judged", Some("an expectation can't be judged")),
         Outcome::NotConfirmed => ("a fault was not confirmed", Some("a fault was not confirmed")),
     };
     let text = format!("the scenario {} with the seed {}: {outcome}", record.scenario, record.seed);

@@ -144,7 +144,7 @@ async fn latest_report(State(state): State<Scenarios>) -> Response {
     let latest = state.latest.0.borrow();
     match latest.as_ref().map(|run| &run.state) {
         Some(RunState::Finished { record, .. }) => {
-            Html(report::html(std::slice::from_ref(record))).into_response()
+            Html(report::html(std::slice::from_ref(record), &[])).into_response()
         }
         Some(_) | None => refusal(StatusCode::NOT_FOUND, "there is no report, because no run has finished"),
     }

@@ -2,7 +2,7 @@
 
 use skein_api_types::ClusterJson;
 use skein_chaos::{
-    Finding, Outcome, RunProgress, RunRecord, Scenario, Second, TimelineEntry, TimelineEntryKind,
+    Answer, Finding, Outcome, RunProgress, RunRecord, Scenario, Second, TimelineEntry, TimelineEntryKind,
 };
 
 use super::find::Found;
@@ -102,11 +102,20 @@ pub(super) fn verdicts(record: &RunRecord) -> anyhow::Result<()> {
 }
 
 fn section(question: &str, findings: &[Finding]) -> anyhow::Result<()> {
-    let answer = if findings.iter().all(|finding| finding.held) { "yes" } else { "NO" };
+    let answer = match Answer::of(findings) {
+        Answer::Yes => "yes",
+        Answer::Undecided => "can't judge",
+        Answer::No => "NO",
+    };
     out::data(&format!("{question} {answer}"))?;
     let mut shown = Vec::new();
-    for Finding { expected, held, observed, evidence, example, .. } in findings {
-        let sign = if *held { "✓" } else { "✗" };
+    for finding in findings {
+        let Finding { expected, observed, evidence, example, .. } = finding;
+        let sign = match finding.answer() {
+            Answer::Yes => "✓",
+            Answer::Undecided => "?",
+            Answer::No => "✗",
+        };
         out::data(&format!("  {sign} {expected}: {observed}"))?;
         evidence.iter().try_for_each(|line| out::data(&format!("      {line}")))?;
         let Some(example) = example else { continue };
@@ -131,6 +140,7 @@ pub(super) fn summary(runs: &[RunRecord], not_run: &[&str]) -> anyhow::Result<()
         let verdict = match record.verdicts.outcome() {
             Outcome::Survived => "survived",
             Outcome::Failed => "FAILED",
+            Outcome::Undecided => "can't judge",
             Outcome::NotConfirmed => "a fault was not confirmed",
         };
         let traffic = &record.traffic;

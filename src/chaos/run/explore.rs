@@ -130,7 +130,7 @@ async fn explore(args: ExploreArgs, ctx: &Ctx, interpreter: Interpreter) -> anyh
     display::title(&found, seed);
     let result = explorer.explore(drawer, args.time, args.repeats).await;
     let known = explorer.known;
-    reports::write(&args.report, known.record.as_slice())?;
+    reports::write(&args.report, known.record.as_slice(), &[])?;
     if ctx.json {
         out::json(&known)?
     } else {

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail};
-use skein_chaos::{RunRecord, report};
+use skein_chaos::{NotRun, RunRecord, report};
 
 /// Checks that the reports can be written, before anything starts.
 pub(super) fn check(paths: &[PathBuf]) -> anyhow::Result<()> {
@@ -20,10 +20,10 @@ pub(super) fn check(paths: &[PathBuf]) -> anyhow::Result<()> {
     Ok(())
 }
 
-pub(super) fn write(paths: &[PathBuf], runs: &[RunRecord]) -> anyhow::Result<()> {
+pub(super) fn write(paths: &[PathBuf], runs: &[RunRecord], not_run: &[NotRun]) -> anyhow::Result<()> {
     for path in paths {
         let is_xml = path.extension().is_some_and(|extension| extension.eq_ignore_ascii_case("xml"));
-        let text = if is_xml { report::junit(runs) } else { report::html(runs) };
+        let text = if is_xml { report::junit(runs, not_run) } else { report::html(runs, not_run) };
         std::fs::write(path, text).with_context(|| format!("write {}", path.display()))?;
     }
     Ok(())
