@@ -16,6 +16,7 @@ mod error;
 mod explain;
 mod inject;
 mod load;
+pub(crate) mod logs;
 mod lost_nodes;
 mod observe;
 mod own_command;
