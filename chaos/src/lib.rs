@@ -18,9 +18,9 @@ use skein_faults::{confirm, inventory, node_metrics, observation, place, units};
 
 pub use record::{
     Agreement, Analysis, Answer, Confirmation, ExampleTrace, Failure, FailureKind, FaultRecord, Finding,
-    LoadRecord, NotRun, OperationRecord, Outage, Outcome, ProofStep, RequestGroup, RunRecord, RunTraces,
-    Second, StartRecord, StepRecord, TimelineEntry, TimelineEntryKind, TracedRequest, Traffic, Verdicts,
-    ViolationRecord, WorkloadRecord, Writes,
+    LoadRecord, LogEntry, NotRun, OperationRecord, Outage, Outcome, ProofStep, RequestGroup, RunLogs,
+    RunRecord, RunTraces, Second, StartRecord, StepRecord, TimelineEntry, TimelineEntryKind, TracedRequest,
+    Traffic, Verdicts, ViolationRecord, WorkloadRecord, Writes,
 };
 pub use run::{RunError, RunOptions, RunProgress, Runner, Shell, run};
 pub use scenario::{

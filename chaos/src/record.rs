@@ -1,6 +1,7 @@
 //! What was observed during a run. The verdicts and reports are made from this alone.
 
 mod finding;
+mod log;
 mod workload;
 
 use std::collections::BTreeMap;
@@ -10,6 +11,7 @@ use skein_events::SpanRef;
 use skein_model::{AppName, MachineId, NodeName, RegionCode, TraceId};
 
 pub use self::finding::{Answer, Finding, Outcome, ProofStep, Verdicts};
+pub use self::log::{LogEntry, RunLogs};
 pub use self::workload::{Analysis, OperationRecord, WorkloadRecord};
 use crate::scenario::{Expect, StepRole};
 
@@ -49,6 +51,9 @@ pub struct RunRecord {
     pub counts: Vec<Option<u64>>,
     /// The invariants that did not hold.
     pub violations: Vec<ViolationRecord>,
+    /// The log lines that findings show; `None` if no finding needs any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub logs: Option<RunLogs>,
     #[serde(default)]
     pub traces: RunTraces,
     pub verdicts: Verdicts,
@@ -171,11 +176,13 @@ pub struct FaultRecord {
 }
 
 impl FaultRecord {
+    pub(crate) fn was_injected(&self) -> bool {
+        self.error.is_none() || self.healing_failed
+    }
+
     /// Whether it was active at some time between these two.
     pub(crate) fn overlaps(&self, from_ms: u64, to_ms: u64) -> bool {
-        (self.error.is_none() || self.healing_failed)
-            && self.at_ms <= to_ms
-            && self.healed_ms.is_none_or(|healed| healed >= from_ms)
+        self.was_injected() && self.at_ms <= to_ms && self.healed_ms.is_none_or(|healed| healed >= from_ms)
     }
 }
 
@@ -212,6 +219,13 @@ pub struct StepRecord {
     /// Whether `killed_after` has ended it, so that it has no result.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub killed: bool,
+}
+
+impl StepRecord {
+    /// Its start and its end. A command that has not ended has lasted as long as the run.
+    pub(crate) fn period_ms(&self, length_ms: u64) -> [u64; 2] {
+        [self.at_ms, self.ended_ms.unwrap_or(length_ms).max(self.at_ms)]
+    }
 }
 
 /// A Machine that was started.

@@ -1,9 +1,11 @@
 //! The two verdicts of a run: whether the faults happened, and whether the app survived them.
 
+mod circumstances;
 mod ids;
 mod requests;
 mod workloads;
 
+pub(crate) use self::circumstances::{needs_logs, shown_lines};
 pub(crate) use self::requests::failure_lines;
 use self::workloads::Judge;
 use crate::record::{Finding, RunRecord, Verdicts, ViolationRecord};
@@ -32,6 +34,9 @@ pub fn judge(record: &RunRecord) -> Verdicts {
     let mut survived = check_expectations(record);
     ids::number_repetitions(&mut happened);
     ids::number_repetitions(&mut survived);
+    for finding in &mut survived {
+        circumstances::add(finding, record);
+    }
 
     Verdicts { happened, survived, not_checked: not_checked(record) }
 }
@@ -216,7 +221,8 @@ fn check_steps(record: &RunRecord) -> Vec<Finding> {
         };
         let lines: Vec<&str> = step.output.trim_end().lines().collect();
         let last = &lines[lines.len().saturating_sub(if finding.held { 5 } else { 40 })..];
-        Finding { evidence: last.iter().map(|line| (*line).to_owned()).collect(), ..finding }
+        let evidence = last.iter().map(|line| (*line).to_owned()).collect();
+        Finding { evidence, during_ms: Some(step.period_ms(record.length_ms)), ..finding }
     });
     findings.collect()
 }
@@ -260,7 +266,8 @@ fn check_invariants(record: &RunRecord) -> Vec<Finding> {
         };
         let evidence = [when].into_iter().chain(violation.explanation.iter().cloned()).collect();
         let id = ids::of_invariant(&violation.invariant);
-        Finding::failed(id, violation.invariant.clone(), violation.seen.clone(), evidence)
+        let finding = Finding::failed(id, violation.invariant.clone(), violation.seen.clone(), evidence);
+        Finding { during_ms: Some([violation.at_ms; 2]), ..finding }
     });
     findings.collect()
 }

@@ -163,12 +163,13 @@ function answer(findings) {
   return findings.some(({ undecided }) => undecided) ? "Can't judge" : "Yes";
 }
 
-function findingRow({ expected, held, undecided, observed, evidence }) {
+function findingRow({ expected, held, undecided, observed, evidence, before = [], log = [] }) {
+  const lines = [...evidence, ...before.map((change) => `before it: ${change}`), ...log.map((line) => `log: ${line}`)];
   const [sign, colour] = held ? ["✓", "ok"] : undecided ? ["?", "warn"] : ["✗", "bad"];
   return h(
     "li",
     null,
     h("span", { class: `text-${colour}` }, sign),
-    h("div", null, h("b", null, expected), `: ${observed}`, evidence.length > 0 && h("pre", { tabindex: "0" }, evidence.join("\n"))),
+    h("div", null, h("b", null, expected), `: ${observed}`, lines.length > 0 && h("pre", { tabindex: "0" }, lines.join("\n"))),
   );
 }

@@ -41,6 +41,15 @@ pub struct Finding {
     /// The operations of a workload that prove the violation, in the order of their starts.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub proof: Vec<ProofStep>,
+    /// The start and the end of what was observed, if that is neither a request nor a proof.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub during_ms: Option<[u64; 2]>,
+    /// The last faults and steps before it, if it has not held and has a time.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub before: Vec<String>,
+    /// What the apps have logged at that time.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub log: Vec<String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -103,6 +112,9 @@ impl Finding {
             request: None,
             example: None,
             proof: Vec::new(),
+            during_ms: None,
+            before: Vec::new(),
+            log: Vec::new(),
         }
     }
 
@@ -137,6 +149,17 @@ impl Finding {
         } else {
             Answer::No
         }
+    }
+
+    /// The earlier faults and steps and the log, as lines of a report.
+    pub fn circumstances(&self) -> Vec<String> {
+        let mut lines: Vec<String> =
+            self.before.iter().map(|change| format!("before it: {change}")).collect();
+        if !self.log.is_empty() {
+            lines.push("the apps' logs at that time:".into());
+            lines.extend(self.log.iter().map(|line| format!("  {line}")));
+        }
+        lines
     }
 
     pub(crate) fn shown_by(self, request: Option<&Failure>) -> Self {

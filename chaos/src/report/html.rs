@@ -147,6 +147,8 @@ fn findings(question: &str, findings: &[Finding], run: &RunRecord) -> Markup {
                             pre { (evidence.join("\n")) }
                         }
                     }
+                    @let circumstances = finding.circumstances();
+                    @if !circumstances.is_empty() { pre { (circumstances.join("\n")) } }
                     (history::traces(proof, run))
                     @if let Some(example) = example {
                         details { summary { "An example: trace " (example.span.trace_id) } pre { (example.lines.join("\n")) } }

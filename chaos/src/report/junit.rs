@@ -58,6 +58,7 @@ fn suite(run: &RunRecord) -> Markup {
 fn details(finding: &Finding, run: &RunRecord) -> Markup {
     html! {
         @for line in &finding.evidence { (line) "\n" }
+        @for line in finding.circumstances() { (line) "\n" }
         @for line in finding.example.iter().flat_map(|example| &example.lines) { (line) "\n" }
         "repeat it: " (run.repeat)
     }

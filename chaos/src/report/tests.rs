@@ -1,6 +1,7 @@
 use super::*;
 use crate::record::{
-    Failure, FailureKind, FaultRecord, Finding, NotRun, RunRecord, Second, Traffic, ViolationRecord,
+    Failure, FailureKind, FaultRecord, Finding, LogEntry, NotRun, RunLogs, RunRecord, Second, Traffic,
+    ViolationRecord,
 };
 use crate::verdict::judge;
 
@@ -60,6 +61,7 @@ fn record() -> RunRecord {
         agreements: Vec::new(),
         writes: None,
         violations: Vec::new(),
+        logs: None,
         traces: Default::default(),
         verdicts: Default::default(),
     };
@@ -137,5 +139,19 @@ fn scenario_that_could_not_be_run_is_an_error() {
 
     for page in [html(&[], &not_run), html(&[record()], &not_run)] {
         assert!(page.contains("could not be run") && page.contains("&lt;h1&gt;500"), "{page}");
+    }
+}
+
+#[test]
+fn failed_request_is_shown_with_the_earlier_fault_and_the_log_as_text() {
+    let mut record = record();
+    let line = LogEntry { at_ms: 1_201, app: "db".parse().unwrap(), text: "FATAL: <b>\u{ffff}full".into() };
+    record.logs = Some(RunLogs { lines: vec![line], gaps: Vec::new() });
+    record.verdicts = judge(&record);
+    let runs = [record];
+
+    let expected = "before it: `kill iad-1`, from 500 ms to 1.5 s\nthe apps' logs at that time:\n  1.201 s db FATAL: &lt;b&gt;full";
+    for report in [html(&runs, &[]), junit(&runs, &[])] {
+        assert_eq!(report.matches(expected).count(), 1, "{report}");
     }
 }

@@ -1,11 +1,15 @@
 //! Reads the logs of apps, as plain lines for messages and reports.
 
+mod follower;
+
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use skein_api_client::{CallError, Client};
 use skein_api_types::LogLineJson;
 use skein_model::{AppName, NodeName};
+
+pub(super) use self::follower::Follower;
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// The number of lines that [`tail`] returns.
@@ -49,7 +53,9 @@ fn text(line: &LogLineJson) -> String {
 fn plain(line: &str) -> String {
     let mut kept = Vec::new();
     let mut rest = line.chars().peekable();
-    while let Some(character) = rest.next() {
+    while kept.len() <= MAX_CHARACTERS
+        && let Some(character) = rest.next()
+    {
         match character {
             // A control sequence, such as a colour code, ends with a byte from `@` to `~` (ECMA-48, section 5.4).
             '\u{1b}' if rest.next_if_eq(&'[').is_some() => {
@@ -76,7 +82,7 @@ mod tests {
 
     use super::*;
 
-    fn line(number: u64, stream: &str, message: &str) -> LogLineJson {
+    pub(super) fn line(number: u64, stream: &str, message: &str) -> LogLineJson {
         LogLineJson {
             timestamp: "2026-01-01T00:00:01.5Z".into(),
             app: "shop".into(),

@@ -88,6 +88,7 @@ pub async fn run(
     let scenario = &scenario;
 
     let preparation = wait_until_ready(scenario, &client, &options, display).await?;
+    let app_logs = logs::Follower::start(&client, scenario, pace).await?;
     let targets = target::find(&client, scenario).await?;
     let workloads =
         scenario.workloads.iter().map(|workload| WorkloadRun::set_up(workload, &targets, &client));
@@ -132,6 +133,7 @@ pub async fn run(
     let client = context.client.clone();
     let time_text = context.options.time_text;
     let mut record = record(context, state, workloads, writes, counts);
+    app_logs.add_to(&mut record, began_us).await;
     traces::complete(&client, &mut record, began_us, time_text).await;
     Ok(record)
 }
@@ -197,6 +199,7 @@ fn record(
         writes,
         counts,
         violations: state.violations,
+        logs: None,
         traces: Default::default(),
         verdicts: Verdicts::default(),
     };

@@ -11,6 +11,7 @@ use tokio::task::JoinSet;
 use super::checks::check_writes;
 use super::client::Endpoint;
 use super::state::RunState;
+use super::step::StepResult;
 use super::target::Targets;
 use super::traffic::{Explained, Finished, Problem, TrafficLog};
 use crate::node_metrics::{DurationTotal, MachineTraffic, NodeMetrics};
@@ -171,6 +172,7 @@ impl Observed {
             writes: None,
             counts,
             violations: self.state.violations,
+            logs: None,
             traces: Default::default(),
             verdicts: Verdicts::default(),
         };
@@ -700,4 +702,26 @@ fn each_expectation_has_an_id_of_its_own_that_does_not_depend_on_times() {
         ]
     );
     assert_eq!(ids(700), ids(0));
+}
+
+#[test]
+fn failed_step_shows_the_faults_and_steps_before_it_and_no_later_ones() {
+    let steps = "step = [{ at = '1s', run = 'deploy hello' }, { at = '9s', run = 'apps list' }]\n";
+    let mut observed = Observed::new(&format!("{steps}{KILL}"));
+    let (deploy, _) = observed.state.on_step(at(1_000), &observed.scenario.steps[0]);
+    observed.state.on_step_ended(deploy, at(2_000), StepResult::default());
+    observed.fault(3_000, 8_000, []);
+    let (list, _) = observed.state.on_step(at(9_000), &observed.scenario.steps[1]);
+    let failure = StepResult { problem: Some("no answer".into()), ..StepResult::default() };
+    observed.state.on_step_ended(list, at(9_500), failure);
+    observed.fault(10_000, 11_000, []);
+
+    let findings = observed.end().verdicts.survived;
+
+    let before = |id: &str| &findings.iter().find(|finding| finding.id == id).unwrap().before;
+    assert_eq!(
+        *before("step.apps list"),
+        ["`deploy hello`, from 1.0 s to 2.0 s", "`kill nrt-1`, from 3.0 s to 8.0 s"]
+    );
+    assert_eq!(*before("step.deploy hello"), [""; 0]);
 }

@@ -108,7 +108,9 @@ fn section(question: &str, findings: &[Finding]) -> anyhow::Result<()> {
         Answer::No => "NO",
     };
     out::data(&format!("{question} {answer}"))?;
+
     let mut shown = Vec::new();
+    let mut last_circumstances = Vec::new();
     for finding in findings {
         let Finding { expected, observed, evidence, example, .. } = finding;
         let sign = match finding.answer() {
@@ -118,6 +120,16 @@ fn section(question: &str, findings: &[Finding]) -> anyhow::Result<()> {
         };
         out::data(&format!("  {sign} {expected}: {observed}"))?;
         evidence.iter().try_for_each(|line| out::data(&format!("      {line}")))?;
+
+        // Several expectations often fail by the same request.
+        let circumstances = finding.circumstances();
+        if !circumstances.is_empty() && circumstances == last_circumstances {
+            out::data("      see the faults and logs above")?;
+        } else if !circumstances.is_empty() {
+            circumstances.iter().try_for_each(|line| out::data(&format!("      {line}")))?;
+            last_circumstances = circumstances;
+        }
+
         let Some(example) = example else { continue };
         if shown.contains(&example.span) {
             out::data(&format!("      see trace {} above", example.span.trace_id))?;
