@@ -38,7 +38,9 @@ pub fn judge(record: &RunRecord) -> Verdicts {
         circumstances::add(finding, record);
     }
 
-    Verdicts { happened, survived, not_checked: not_checked(record) }
+    let mut not_checked = not_checked(record);
+    not_checked.extend(untried_effects(record));
+    Verdicts { happened, survived, not_checked }
 }
 
 /// Checks that nodes and links confirm every fault.
@@ -116,6 +118,23 @@ fn not_checked(record: &RunRecord) -> Vec<String> {
                 &format!("the load had ended at {}", seconds(ended_ms)),
             );
         }
+    }
+    gaps
+}
+
+/// What a reader might take for an effect of the injected faults, and is none.
+fn untried_effects(record: &RunRecord) -> Vec<String> {
+    let injected = record.faults.iter().filter(|fault| fault.was_injected());
+    let kinds: Vec<&str> = injected.filter_map(|fault| fault.text.split(' ').next()).collect();
+
+    let mut gaps = Vec::new();
+    if let Some(kind) = kinds.iter().find(|kind| matches!(**kind, "kill" | "crash")) {
+        gaps.push(format!(
+            "a loss of power: not checked; `{kind}` keeps data that was written and not synced"
+        ));
+    }
+    if kinds.contains(&"skew") {
+        gaps.push("a wrong clock in the app: not checked; `skew` changes only the clock of the node".into());
     }
     gaps
 }

@@ -6,7 +6,7 @@ import { city, count } from "./format.js";
 import { store, watch } from "./store.js";
 
 const ACTIONS = [
-  ["kill", "Kill", "Ends the process at once, as a power failure would"],
+  ["kill", "Kill", "Ends the process at once, with SIGKILL"],
   ["pause", "Pause", "The node stands still and answers nobody"],
   ["drain", "Drain", "The node finishes its requests and gets no new ones"],
   ["restart", "Restart", "Drains the node and starts it again"],

@@ -291,7 +291,7 @@ impl Cluster {
             .expect("the first node should have a parent process (the launcher)")
     }
 
-    /// Kills a node with SIGKILL, as a power failure would end it, and waits until its process is gone.
+    /// Kills a node with SIGKILL, and waits until its process is gone.
     #[track_caller]
     pub(crate) fn kill(&self, node: &str) {
         let pid = self.pid(node);

@@ -725,3 +725,21 @@ fn failed_step_shows_the_faults_and_steps_before_it_and_no_later_ones() {
     );
     assert_eq!(*before("step.deploy hello"), [""; 0]);
 }
+
+#[test]
+fn report_says_what_kill_crash_and_skew_do_not_try() {
+    let gaps = |fault: &str, result: Result<(), &str>| {
+        let mut observed = Observed::new("");
+        let fault: crate::Fault = fault.parse().unwrap();
+        let (index, _) = observed.state.on_inject(at(1_000), &fault, None);
+        observed.state.on_injected(index, at(1_000), result.map(|()| fault).map_err(str::to_owned));
+        observed.end().verdicts.not_checked.join("\n")
+    };
+
+    assert!(gaps("kill nrt-1", Ok(())).contains("a loss of power: not checked; `kill` keeps data"));
+    assert!(gaps("crash hello", Ok(())).contains("a loss of power: not checked; `crash` keeps data"));
+    assert!(gaps("skew nrt-1 +5s", Ok(())).contains("a wrong clock in the app: not checked"));
+    for other in [gaps("crash-actor nrt-1 dns", Ok(())), gaps("kill nrt-1", Err("no answer"))] {
+        assert!(!other.contains("power") && !other.contains("clock"), "{other}");
+    }
+}
