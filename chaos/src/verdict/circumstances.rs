@@ -133,8 +133,8 @@ fn log_lines(logs: &RunLogs, periods: &[Period]) -> Vec<String> {
     lines
 }
 
-/// The indexes of the lines that are nearest to the periods. Apps and periods take turns, so that an app that logs
-/// each request does not displace the only line of its database.
+/// The indexes of the lines that are nearest to the periods. Apps, periods and problems take turns, so that the lines of
+/// other requests displace neither an error nor the only line of a database.
 fn nearest(lines: &[LogEntry], periods: &[Period]) -> BTreeSet<usize> {
     let mut groups: BTreeMap<_, Vec<(Distance, usize)>> = BTreeMap::new();
     for (index, line) in lines.iter().enumerate() {
@@ -143,7 +143,7 @@ fn nearest(lines: &[LogEntry], periods: &[Period]) -> BTreeSet<usize> {
         if let Some((distance, period)) = distances.min()
             && distance.outside_ms <= MAX_DISTANCE_MS
         {
-            groups.entry((&line.app, period)).or_default().push((distance, index));
+            groups.entry((&line.app, period, reports_problem(line))).or_default().push((distance, index));
         }
     }
 
@@ -156,6 +156,12 @@ fn nearest(lines: &[LogEntry], periods: &[Period]) -> BTreeSet<usize> {
     by_turn.into_iter().take(MAX_LINES).map(|(_turn, (_distance, index))| index).collect()
 }
 
+/// Logs have no common format, but nearly all name their levels and exceptions with these words.
+fn reports_problem(line: &LogEntry) -> bool {
+    let text = line.text.to_ascii_lowercase();
+    ["error", "exception", "fatal", "panic", "warn"].iter().any(|word| text.contains(word))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -165,9 +171,10 @@ mod tests {
     }
 
     #[test]
-    fn each_app_and_each_operation_gets_its_nearest_lines() {
+    fn each_app_and_each_operation_gets_its_nearest_lines_and_errors() {
         let mut lines: Vec<LogEntry> = (0..3_000).map(|number| line("web", number * 10)).collect();
-        lines.extend([line("db", 3_500), line("db", 12_000)]);
+        let error = LogEntry { text: "ERROR timed out".into(), ..line("web", 4_500) };
+        lines.extend([line("db", 3_500), line("db", 12_000), error.clone()]);
         let write = Period::new(4_000, 5_000);
         let read = Period::new(20_000, 20_010);
 
@@ -175,7 +182,7 @@ mod tests {
             nearest(&lines, &[write, read]).into_iter().map(|index| &lines[index]).collect();
 
         assert_eq!(shown.len(), MAX_LINES);
-        for expected in [line("db", 3_500), line("web", 5_000), line("web", 20_000)] {
+        for expected in [line("db", 3_500), line("web", 5_000), line("web", 20_000), error] {
             assert!(shown.contains(&&expected), "{expected:?} is not among {shown:?}");
         }
         for unexpected in [line("db", 12_000), line("web", 4_000)] {
