@@ -9,7 +9,7 @@ use crate::scenario::TimedFault;
 /// No fault is shortened below this.
 const SHORTEST: Duration = Duration::from_secs(1);
 
-pub struct Shrinker {
+pub(super) struct Shrinker {
     smallest: Schedule,
     /// When the failure showed in the run of `smallest`.
     failed_at: Option<Duration>,
@@ -17,14 +17,18 @@ pub struct Shrinker {
 }
 
 impl Shrinker {
-    pub fn new(failing: Schedule, finding: &Finding) -> Self {
+    pub(super) fn new(failing: Schedule, finding: &Finding) -> Self {
         let mut shrinker = Self { smallest: Schedule::default(), failed_at: None, tried: Vec::new() };
         shrinker.on_failure(failing, finding);
         shrinker
     }
 
+    pub(super) fn smallest(&self) -> &Schedule {
+        &self.smallest
+    }
+
     /// The same expectation has failed with a candidate.
-    pub fn on_failure(&mut self, schedule: Schedule, finding: &Finding) {
+    pub(super) fn on_failure(&mut self, schedule: Schedule, finding: &Finding) {
         let of_proof = ProofStep::span_ms(&finding.proof).map(|[from_ms, _]| from_ms);
         self.failed_at =
             of_proof.or(finding.request.as_ref().map(|request| request.at_ms)).map(Duration::from_millis);
@@ -33,7 +37,7 @@ impl Shrinker {
     }
 
     /// The next schedule to try; `None` if no smaller one is left.
-    pub fn next_candidate(&mut self) -> Option<Schedule> {
+    pub(super) fn next_candidate(&mut self) -> Option<Schedule> {
         let candidate =
             self.candidates().into_iter().map(compact).find(|candidate| !self.tried.contains(candidate))?;
         self.tried.push(candidate.clone());

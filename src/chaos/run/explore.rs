@@ -1,6 +1,6 @@
 //! `skein chaos explore`: runs a scenario with random faults until an expectation fails, and shrinks that run.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -8,7 +8,10 @@ use std::time::Duration;
 use anyhow::{Context as _, bail, ensure};
 use clap::Args;
 use serde::Serialize;
-use skein_chaos::explore::{Bounds, Drawer, FaultKinds, Schedule, Shrinker, without_own_faults};
+use skein_chaos::explore::{
+    Action, Bounds, Drawer, Ending, FaultKinds, Limits, MAX_ATTEMPTS, Purpose, Results, RunResult, Schedule,
+    Search, without_own_faults,
+};
 use skein_chaos::{Finding, RunRecord};
 use skein_model::AppName;
 use tokio::time::Instant;
@@ -22,9 +25,6 @@ use super::reports;
 use crate::ctx::Ctx;
 use crate::out;
 use crate::signals::Signals;
-
-/// After so many runs in a row that could not be carried out, the command gives up.
-const MAX_ERRORS: u32 = 3;
 
 /// The arguments of `skein chaos explore`.
 #[derive(Debug, Args)]
@@ -60,41 +60,40 @@ pub(crate) struct ExploreArgs {
     project: ProjectArgs,
 }
 
-/// What is known so far, and the output of `--json`.
-#[derive(Default, Serialize)]
-struct Exploration {
+/// The output of `--json`. [`Results`] describes the fields.
+#[derive(Serialize)]
+struct ExplorationJson<'r> {
     seed: u64,
     runs: u32,
     faults_injected: usize,
     faults_confirmed: usize,
-    /// Why runs could not be carried out. Each was tried again.
-    errors: Vec<String>,
-    failure: Option<Failure>,
-    /// The run of the failure, or else the last one.
-    record: Option<RunRecord>,
+    errors: &'r [String],
+    failure: Option<FailureJson<'r>>,
+    record: Option<&'r RunRecord>,
 }
 
 #[derive(Serialize)]
-struct Failure {
-    /// The expectation that has failed.
-    expected: String,
+struct FailureJson<'r> {
+    expected: &'r str,
     found_after_ms: u128,
     /// The smallest scenario, and its faults.
-    file: PathBuf,
+    file: &'r Path,
     faults: Vec<String>,
-    /// How often that file was run again, and how many of these runs failed alike.
     repeats: u32,
     failed_repeats: u32,
 }
 
+/// Carries out what a [`Search`] asks for.
 struct Explorer {
     context: RunContext,
     original: toml::Table,
     bounds: Bounds,
+    seed: u64,
     output: PathBuf,
+    /// The schedule that `output` has.
+    saved: Option<Schedule>,
     signals: Signals,
     began: Instant,
-    known: Exploration,
 }
 
 pub(crate) async fn run(args: ExploreArgs, ctx: &Ctx, interpreter: Interpreter) -> ExitCode {
@@ -126,31 +125,28 @@ async fn explore(args: ExploreArgs, ctx: &Ctx, interpreter: Interpreter) -> anyh
     let other_apps = Vec::from_iter(context.project.apps.iter().map(|app| app.name.clone()));
     let drawer = Drawer::new(scenario, &other_apps, &args.faults.unwrap_or_default(), is_portable, seed);
     let drawer = drawer.context("--faults: this cluster and these apps allow none of them")?;
+    let mut search = Search::new(drawer, Limits { time: args.time, repeats: args.repeats });
     let mut explorer = Explorer::new(context, &found, args.output, seed)?;
-    display::title(&found, seed);
-    let result = explorer.explore(drawer, args.time, args.repeats).await;
-    let known = explorer.known;
-    reports::write(&args.report, known.record.as_slice(), &[])?;
-    if ctx.json {
-        out::json(&known)?
-    } else {
-        known.print()?
-    }
-    result?;
-    Ok(match known.failure {
-        Some(_) => FAILED.into(),
-        None if known.faults_confirmed == 0 => NOT_CONFIRMED.into(),
-        None => ExitCode::SUCCESS,
-    })
-}
 
-/// The first expectation that has failed, or only the one with this text.
-fn failed<'r>(record: &'r RunRecord, expected: Option<&str>) -> Option<&'r Finding> {
-    record
-        .verdicts
-        .survived
-        .iter()
-        .find(|finding| !finding.held && expected.is_none_or(|text| text == finding.expected))
+    display::title(&found, seed);
+    let ending = explorer.drive(&mut search).await;
+
+    // An interrupted search reports what it has found.
+    let results = search.results();
+    reports::write(&args.report, results.record.as_slice(), &[])?;
+    if ctx.json {
+        out::json(&explorer.json(results))?;
+    } else {
+        explorer.print_summary(results)?;
+    }
+
+    Ok(match ending? {
+        Ending::Survived => ExitCode::SUCCESS,
+        Ending::Failed => FAILED.into(),
+        Ending::NotConfirmed => NOT_CONFIRMED.into(),
+        Ending::NotStarted => NOT_RUN.into(),
+        Ending::GaveUp => bail!("this schedule could not be run in {MAX_ATTEMPTS} attempts"),
+    })
 }
 
 impl Explorer {
@@ -177,172 +173,115 @@ impl Explorer {
         {
             original.insert("directory".into(), base.display().to_string().into());
         }
-        let known = Exploration { seed, ..Exploration::default() };
         Ok(Self {
             context,
             original,
             bounds: Bounds::of(&found.scenario),
+            seed,
             output,
+            saved: None,
             signals: Signals::new()?,
             began: Instant::now(),
-            known,
         })
     }
 
-    async fn explore(&mut self, mut drawer: Drawer, time: Duration, repeats: u32) -> anyhow::Result<()> {
-        let mut searched = Duration::ZERO;
-        // The first run shows whether the scenario holds without faults.
-        let mut schedule = Schedule::default();
+    async fn drive(&mut self, search: &mut Search) -> anyhow::Result<Ending> {
         loop {
-            let began = Instant::now();
-            let finding = self.try_schedule(&schedule).await?;
-            searched += began.elapsed();
-            let is_over = !schedule.0.is_empty() && searched >= time;
-            if let Some(finding) = finding {
-                let smallest = self.shrink(schedule, &finding).await?;
-                if self.fails_again(&smallest, repeats).await? {
-                    return Ok(());
+            match search.next(self.began.elapsed()) {
+                Action::Run(purpose, schedule) => {
+                    let result = self.run(purpose, &schedule).await?;
+                    if let RunResult::Finished(record) = &result {
+                        announce_verdict(search.main_finding(record));
+                    }
+                    search.on_result(result, self.began.elapsed());
                 }
-            }
-            if is_over {
-                return Ok(());
-            }
-            schedule = drawer.draw();
-        }
-    }
-
-    /// Returns the expectation that fails. After a failure that did not repeat, only the same one counts.
-    async fn try_schedule(&mut self, schedule: &Schedule) -> anyhow::Result<Option<Finding>> {
-        let purpose = if self.known.failure.is_some() { "trying to repeat the failure" } else { "trying" };
-        let record = self.run(purpose, schedule).await?;
-        let finding = failed(&record, self.known.sought()).cloned();
-        if finding.is_some() || self.known.failure.is_none() {
-            self.known.record = Some(record);
-        }
-        Ok(finding)
-    }
-
-    async fn shrink(&mut self, mut schedule: Schedule, finding: &Finding) -> anyhow::Result<Schedule> {
-        self.keep(&schedule, finding)?;
-        let mut shrinker = Shrinker::new(schedule.clone(), finding);
-        while let Some(candidate) = shrinker.next_candidate() {
-            let record = self.run("shrinking", &candidate).await?;
-            if let Some(again) = failed(&record, Some(&finding.expected)) {
-                // A shorter fault explains no more, so it must not make the failure rare.
-                if candidate.0.len() == schedule.0.len()
-                    && failed(&self.run("once more", &candidate).await?, Some(&finding.expected)).is_none()
-                {
-                    continue;
-                }
-                shrinker.on_failure(candidate.clone(), again);
-                self.keep(&candidate, again)?;
-                self.known.record = Some(record);
-                schedule = candidate;
+                Action::Save(schedule) => self.save(schedule)?,
+                Action::End(ending) => return Ok(ending),
             }
         }
-        Ok(schedule)
     }
 
-    async fn fails_again(&mut self, schedule: &Schedule, repeats: u32) -> anyhow::Result<bool> {
-        for _ in 0..repeats {
-            let record = self.run("repeating", schedule).await?;
-            let failure = self.known.failure.as_mut().context("invariant: a run has failed")?;
-            failure.repeats += 1;
-            failure.failed_repeats += u32::from(failed(&record, Some(&failure.expected)).is_some());
-        }
-        Ok(self.known.failure.as_ref().is_some_and(|failure| failure.failed_repeats > 0))
-    }
-
-    /// Writes the smallest failing scenario so far, which an interruption then leaves.
-    fn keep(&mut self, schedule: &Schedule, finding: &Finding) -> anyhow::Result<()> {
+    fn save(&mut self, schedule: Schedule) -> anyhow::Result<()> {
         let text = schedule.scenario_text(&self.original, self.bounds);
         std::fs::write(&self.output, text).with_context(|| format!("write {}", self.output.display()))?;
-        let failure = self.known.failure.get_or_insert_with(|| Failure {
-            expected: finding.expected.clone(),
-            found_after_ms: self.began.elapsed().as_millis(),
-            file: self.output.clone(),
-            faults: Vec::new(),
-            repeats: 0,
-            failed_repeats: 0,
-        });
-        failure.repeats = 0;
-        failure.faults = schedule.0.iter().map(|timed| timed.fault.to_string()).collect();
+        self.saved = Some(schedule);
         Ok(())
     }
 
     /// Runs the very text that the file would have.
-    async fn run(&mut self, purpose: &str, schedule: &Schedule) -> anyhow::Result<RunRecord> {
+    async fn run(&mut self, purpose: Purpose, schedule: &Schedule) -> anyhow::Result<RunResult> {
         let project = &self.context.project;
-        let found =
-            find::of_text(&self.output, schedule.scenario_text(&self.original, self.bounds), project)?
-                .with_project(project);
+        let text = schedule.scenario_text(&self.original, self.bounds);
+        let found = find::of_text(&self.output, text, project)?.with_project(project);
         let elapsed = self.began.elapsed().as_secs();
         out::announce(&format!("{:>3}:{:02}  {purpose}: {schedule}", elapsed / 60, elapsed % 60));
-        for _ in 0..MAX_ERRORS {
-            let interruption = async {
-                self.signals.next().await;
-            };
-            let muted = out::mute();
-            let result =
-                run_one(&self.context, &found, self.known.seed, pin!(interruption), &mut Silent).await;
-            drop(muted);
-            match result {
-                Ok(Some(record)) => {
-                    self.known.add(&record);
-                    return Ok(record);
-                }
-                Ok(None) => bail!("interrupted; all faults are healed"),
-                Err(error) if self.known.runs == 0 => return Err(error),
-                Err(error) => {
-                    out::error(&error);
-                    self.known.errors.push(format!("{error:#}"));
-                }
+
+        let interruption = async {
+            self.signals.next().await;
+        };
+        let _muted = out::mute();
+        match run_one(&self.context, &found, self.seed, pin!(interruption), &mut Silent).await {
+            Ok(Some(record)) => Ok(RunResult::Finished(Box::new(record))),
+            Ok(None) => bail!("interrupted; all faults are healed"),
+            Err(error) => {
+                out::error(&error);
+                Ok(RunResult::NotRun(format!("{error:#}")))
             }
         }
-        bail!("this schedule could not be run in {MAX_ERRORS} attempts")
-    }
-}
-
-impl Exploration {
-    /// The expectation that has failed, if any.
-    fn sought(&self) -> Option<&str> {
-        self.failure.as_ref().map(|failure| failure.expected.as_str())
     }
 
-    fn add(&mut self, record: &RunRecord) {
-        self.runs += 1;
-        self.faults_injected += record.faults.len();
-        self.faults_confirmed += record.verdicts.happened.iter().filter(|finding| finding.held).count();
-        out::announce(&match failed(record, self.sought()).or(failed(record, None)) {
-            Some(Finding { expected, observed, .. }) => format!("        ✗ {expected}: {observed}"),
-            None => "        ✓ survived".to_owned(),
+    fn json<'r>(&'r self, results: &'r Results) -> ExplorationJson<'r> {
+        let failure = results.failure.as_ref().zip(self.saved.as_ref()).map(|(failure, saved)| FailureJson {
+            expected: &failure.finding.expected,
+            found_after_ms: failure.found_after.as_millis(),
+            file: &self.output,
+            faults: saved.0.iter().map(|timed| timed.fault.to_string()).collect(),
+            repeats: failure.repeats,
+            failed_repeats: failure.failed_repeats,
         });
+        ExplorationJson {
+            seed: self.seed,
+            runs: results.runs,
+            faults_injected: results.faults_injected,
+            faults_confirmed: results.faults_confirmed,
+            errors: &results.errors,
+            failure,
+            record: results.record.as_ref(),
+        }
     }
 
-    fn print(&self) -> anyhow::Result<()> {
-        let Some(record) = &self.record else { return Ok(()) };
-        let Some(Failure { file, faults, repeats, failed_repeats, .. }) = &self.failure else {
-            let Self { runs, faults_injected, faults_confirmed, .. } = self;
-            out::data(&format!(
-                "The app survived {runs} runs; {faults_confirmed} of {faults_injected} faults were confirmed."
-            ))?;
-            return record
-                .verdicts
-                .not_checked
-                .iter()
-                .try_for_each(|gap| out::data(&format!("  - in the last run, {gap}")));
-        };
+    fn print_summary(&self, results: &Results) -> anyhow::Result<()> {
+        let Some(record) = &results.record else { return Ok(()) };
+        let Some(failure) = &results.failure else { return print_without_failure(results, record) };
         display::verdicts(record)?;
-        let faults = format!("{} fault{}", faults.len(), if faults.len() == 1 { "" } else { "s" });
-        out::data(&match repeats {
-            0 => format!(
-                "{} has the smallest scenario so far, with {faults}. It was not run again.",
-                file.display()
-            ),
-            _ => format!(
-                "{} has the smallest scenario, with {faults}. It failed in {failed_repeats} of {repeats} further runs.",
-                file.display()
+
+        let Some(saved) = &self.saved else { return Ok(()) };
+        let file = self.output.display();
+        let faults = format!("{} fault{}", saved.0.len(), if saved.0.len() == 1 { "" } else { "s" });
+        out::data(&match failure.repeats {
+            0 => format!("{file} has the smallest scenario so far, with {faults}. It was not run again."),
+            repeats => format!(
+                "{file} has the smallest scenario, with {faults}. It failed in {} of {repeats} further runs.",
+                failure.failed_repeats
             ),
         })
     }
+}
+
+fn announce_verdict(finding: Option<&Finding>) {
+    out::announce(&match finding {
+        Some(Finding { expected, observed, .. }) => format!("        ✗ {expected}: {observed}"),
+        None => "        ✓ survived".to_owned(),
+    });
+}
+
+fn print_without_failure(results: &Results, record: &RunRecord) -> anyhow::Result<()> {
+    let Results { runs, faults_injected, faults_confirmed, .. } = results;
+    out::data(&format!(
+        "The app survived {runs} runs; {faults_confirmed} of {faults_injected} faults were confirmed."
+    ))?;
+    for gap in &record.verdicts.not_checked {
+        out::data(&format!("  - in the last run, {gap}"))?;
+    }
+    Ok(())
 }
