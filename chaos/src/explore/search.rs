@@ -178,8 +178,7 @@ impl Search {
     /// Once an expectation has failed, only that one counts.
     fn sought_failure<'r>(&self, record: &'r RunRecord) -> Option<&'r Finding> {
         let known = self.results.failure.as_ref();
-        let is_sought =
-            |finding: &Finding| known.is_none_or(|known| known.finding.expected == finding.expected);
+        let is_sought = |finding: &Finding| known.is_none_or(|known| known.finding.id == finding.id);
         record.verdicts.survived.iter().find(|finding| !finding.held && is_sought(finding))
     }
 

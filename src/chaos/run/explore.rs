@@ -74,6 +74,7 @@ struct ExplorationJson<'r> {
 
 #[derive(Serialize)]
 struct FailureJson<'r> {
+    id: &'r str,
     expected: &'r str,
     found_after_ms: u128,
     /// The smallest scenario, and its faults.
@@ -232,6 +233,7 @@ impl Explorer {
 
     fn json<'r>(&'r self, results: &'r Results) -> ExplorationJson<'r> {
         let failure = results.failure.as_ref().zip(self.saved.as_ref()).map(|(failure, saved)| FailureJson {
+            id: &failure.finding.id,
             expected: &failure.finding.expected,
             found_after_ms: failure.found_after.as_millis(),
             file: &self.output,

@@ -14,13 +14,13 @@ fn search(tries: u32) -> Search {
     Search::new(drawer, Limits { time: RUN_TIME * tries, repeats: 2 })
 }
 
-fn failure(name: &str) -> Finding {
-    Finding::failed(name, name.to_owned(), String::new(), Vec::new())
+fn failure(id: &str) -> Finding {
+    Finding::failed(id, "it holds".to_owned(), String::new(), Vec::new())
 }
 
 /// A run in which each fault of `schedule` was confirmed.
 fn record(schedule: &Schedule, findings: Vec<Finding>) -> RunRecord {
-    let confirmation = Finding { held: true, ..failure("the fault happens") };
+    let confirmation = Finding { held: true, ..failure("fault") };
     let verdicts = Verdicts {
         happened: vec![confirmation; schedule.0.len()],
         survived: findings,
@@ -156,6 +156,17 @@ fn failure_of_another_expectation_does_not_shrink_the_schedule() {
 
     assert_eq!(search.saved, [search.runs[1].1.clone()]);
     assert_eq!(search.failure().failed_repeats, 0);
+}
+
+#[test]
+fn failure_is_recognized_although_its_sentence_changes() {
+    let search = drive(search(2), |number, _, schedule| {
+        let finding = Finding { expected: format!("sentence {number}"), ..failure("lost") };
+        finished(schedule, (number > 1).then_some(finding))
+    });
+
+    assert_eq!(search.failure().schedule.0.len(), 1);
+    assert_eq!(search.failure().failed_repeats, 2);
 }
 
 #[test]
