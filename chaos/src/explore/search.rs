@@ -10,7 +10,7 @@ use std::time::Duration;
 use super::draw::Drawer;
 use super::schedule::Schedule;
 use super::shrink::Shrinker;
-use crate::record::{Finding, RunRecord};
+use crate::record::{Finding, Outcome, RunRecord};
 
 #[cfg(test)]
 mod tests;
@@ -52,6 +52,8 @@ pub enum Purpose {
 pub enum Ending {
     Survived,
     Failed,
+    /// Nothing failed, but a run could not be judged.
+    Undecided,
     /// Nothing failed, but no fault was confirmed in any run.
     NotConfirmed,
     /// The first run could not be carried out, so the scenario or its apps are at fault.
@@ -76,7 +78,9 @@ pub struct Results {
     /// Why runs could not be carried out. Each was tried again.
     pub errors: Vec<String>,
     pub failure: Option<FoundFailure>,
-    /// The run of the failure, or else the last one.
+    /// The runs in which nothing failed, and an expectation could not be judged.
+    pub undecided_runs: u32,
+    /// The run of the failure, or else the last undecided one, or else the last one.
     pub record: Option<RunRecord>,
 }
 
@@ -170,16 +174,20 @@ impl Search {
         }
     }
 
-    /// The finding that says most about a run: the failure that is sought, or else any other.
+    /// The finding that says most about a run: the failure that is sought, or else another failure, or else an
+    /// undecided expectation.
     pub fn main_finding<'r>(&self, record: &'r RunRecord) -> Option<&'r Finding> {
-        self.sought_failure(record).or_else(|| record.verdicts.survived.iter().find(|finding| !finding.held))
+        let findings = &record.verdicts.survived;
+        self.sought_failure(record)
+            .or_else(|| findings.iter().find(|finding| finding.has_failed()))
+            .or_else(|| findings.iter().find(|finding| finding.undecided))
     }
 
     /// Once an expectation has failed, only that one counts.
     fn sought_failure<'r>(&self, record: &'r RunRecord) -> Option<&'r Finding> {
         let known = self.results.failure.as_ref();
         let is_sought = |finding: &Finding| known.is_none_or(|known| known.finding.id == finding.id);
-        record.verdicts.survived.iter().find(|finding| !finding.held && is_sought(finding))
+        record.verdicts.survived.iter().find(|finding| finding.has_failed() && is_sought(finding))
     }
 
     fn on_error(&mut self, error: String) {
@@ -201,6 +209,8 @@ impl Search {
         self.results.faults_injected += record.faults.len();
         self.results.faults_confirmed +=
             record.verdicts.happened.iter().filter(|finding| finding.held).count();
+        let is_undecided = record.verdicts.outcome() == Outcome::Undecided;
+        self.results.undecided_runs += u32::from(is_undecided);
 
         let finding = self.sought_failure(&record).cloned();
         let stage = std::mem::replace(&mut self.stage, Stage::Ended(Ending::GaveUp));
@@ -213,10 +223,16 @@ impl Search {
             }
             (Stage::Trying(schedule), None) => {
                 self.has_tried_faults |= !schedule.0.is_empty();
-                if self.results.failure.is_none() {
+                if self.results.failure.is_none() && (is_undecided || self.results.undecided_runs == 0) {
                     self.results.record = Some(record);
                 }
-                self.try_another()
+
+                // Faults can't help to judge what a run without them leaves open.
+                if is_undecided && schedule.0.is_empty() {
+                    Stage::Ended(Ending::Undecided)
+                } else {
+                    self.try_another()
+                }
             }
             (Stage::Shrinking { shrinker, candidate }, Some(finding)) => {
                 let run = FailedRun { finding, record };
@@ -293,6 +309,8 @@ impl Results {
     fn ending(&self) -> Ending {
         if self.failure.is_some() {
             Ending::Failed
+        } else if self.undecided_runs > 0 {
+            Ending::Undecided
         } else if self.faults_confirmed == 0 {
             Ending::NotConfirmed
         } else {

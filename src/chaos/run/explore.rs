@@ -32,13 +32,13 @@ use crate::signals::Signals;
     \x20 0  the app survived all runs\n\
     \x20 1  an expectation failed, and the smallest scenario is in a file\n\
     \x20 2  no fault was confirmed in any run\n\
-    \x20 3  the scenario could not be run, or the command was interrupted\n\n\
+    \x20 3  Skein can't judge a run, the scenario could not be run, or the command was interrupted\n\n\
     Each run has new apps and volumes.")]
 pub(crate) struct ExploreArgs {
     /// A scenario with the apps, the workloads and the expectations; its own faults are left out
     #[arg(value_name = "NAME|FILE")]
     scenario: String,
-    /// How long new schedules are begun; shrinking comes on top
+    /// Time limit for the search; shrinking takes extra time
     #[arg(long = "for", alias = "time", value_name = "TIME", default_value = "5m", value_parser = skein_chaos::duration)]
     time: Duration,
     /// Only these groups (nodes, links, machines, dependencies) or faults (such as kill, partition, reset) [default: all]
@@ -53,7 +53,7 @@ pub(crate) struct ExploreArgs {
     /// How often that file is run again, to see how reliably it fails
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..))]
     repeats: u32,
-    /// Writes the report of the failing run, or else of the last one: a page, or JUnit XML if the name ends in .xml; may be repeated
+    /// Writes the report of the failing or undecided run, or else of the last one: a page, or JUnit XML if the name ends in .xml; may be repeated
     #[arg(long, value_name = "FILE")]
     report: Vec<PathBuf>,
     #[command(flatten)]
@@ -65,6 +65,7 @@ pub(crate) struct ExploreArgs {
 struct ExplorationJson<'r> {
     seed: u64,
     runs: u32,
+    undecided_runs: u32,
     faults_injected: usize,
     faults_confirmed: usize,
     errors: &'r [String],
@@ -145,7 +146,7 @@ async fn explore(args: ExploreArgs, ctx: &Ctx, interpreter: Interpreter) -> anyh
         Ending::Survived => ExitCode::SUCCESS,
         Ending::Failed => FAILED.into(),
         Ending::NotConfirmed => NOT_CONFIRMED.into(),
-        Ending::NotStarted => NOT_RUN.into(),
+        Ending::Undecided | Ending::NotStarted => NOT_RUN.into(),
         Ending::GaveUp => bail!("this schedule could not be run in {MAX_ATTEMPTS} attempts"),
     })
 }
@@ -244,6 +245,7 @@ impl Explorer {
         ExplorationJson {
             seed: self.seed,
             runs: results.runs,
+            undecided_runs: results.undecided_runs,
             faults_injected: results.faults_injected,
             faults_confirmed: results.faults_confirmed,
             errors: &results.errors,
@@ -272,13 +274,26 @@ impl Explorer {
 
 fn announce_verdict(finding: Option<&Finding>) {
     out::announce(&match finding {
+        Some(Finding { undecided: true, expected, observed, .. }) => {
+            format!("        ? can't judge: {expected}: {observed}")
+        }
         Some(Finding { expected, observed, .. }) => format!("        ✗ {expected}: {observed}"),
         None => "        ✓ survived".to_owned(),
     });
 }
 
 fn print_without_failure(results: &Results, record: &RunRecord) -> anyhow::Result<()> {
-    let Results { runs, faults_injected, faults_confirmed, .. } = results;
+    let Results { runs, undecided_runs, faults_injected, faults_confirmed, .. } = results;
+    if *undecided_runs > 0 {
+        display::verdicts(record)?;
+        return out::data(&match runs {
+            1 => "Skein can't judge the run without faults, so it has tried no faults.".to_owned(),
+            _ => format!(
+                "No expectation failed, but Skein can't judge {undecided_runs} of {runs} runs. The last of them is shown above."
+            ),
+        });
+    }
+
     out::data(&format!(
         "The app survived {runs} runs; {faults_confirmed} of {faults_injected} faults were confirmed."
     ))?;

@@ -18,6 +18,10 @@ fn failure(id: &str) -> Finding {
     Finding::failed(id, "it holds".to_owned(), String::new(), Vec::new())
 }
 
+fn undecided(id: &str) -> Finding {
+    Finding::undecided(id, "it holds".to_owned(), "the list is capped".to_owned())
+}
+
 /// A run in which each fault of `schedule` was confirmed.
 fn record(schedule: &Schedule, findings: Vec<Finding>) -> RunRecord {
     let confirmation = Finding { held: true, ..failure("fault") };
@@ -192,6 +196,48 @@ fn failure_that_is_found_again_is_shrunk_and_repeated_anew() {
     assert_eq!(failure.schedule.0.len(), 1);
     assert_eq!((failure.failed_repeats, failure.repeats), (2, 2));
     assert_eq!(failure.found_after, RUN_TIME * 2);
+}
+
+#[test]
+fn undecided_run_without_faults_ends_the_search() {
+    let search = drive(search(9), |_, _, schedule| finished(schedule, [undecided("lost")]));
+
+    assert_eq!(search.ending, Ending::Undecided);
+    assert_eq!(search.runs.len(), 1);
+    assert_eq!(search.saved, []);
+}
+
+#[test]
+fn undecided_run_is_not_shrunk_and_prevents_a_pass() {
+    let search =
+        drive(search(4), |number, _, schedule| finished(schedule, (number == 2).then(|| undecided("lost"))));
+
+    assert_eq!(search.purposes(), [Purpose::Try; 4]);
+    assert_eq!(search.ending, Ending::Undecided);
+    assert_eq!(search.results.undecided_runs, 1);
+    assert_eq!(search.reported(), search.runs[1].1.to_string());
+}
+
+#[test]
+fn failure_counts_before_undecided_runs_which_neither_shrink_nor_repeat_it() {
+    let search = drive(search(3), |number, _, schedule| match number {
+        1 => finished(schedule, []),
+        3 => finished(schedule, [undecided("stale"), failure("lost")]),
+        _ => finished(schedule, [undecided("lost")]),
+    });
+
+    assert_eq!(search.ending, Ending::Failed);
+    assert_eq!(search.saved, [search.runs[2].1.clone()]);
+    assert_eq!(search.failure().finding.id, "lost");
+    assert_eq!(search.failure().failed_repeats, 0);
+}
+
+#[test]
+fn main_finding_of_a_run_is_a_failure_before_an_undecided_expectation() {
+    let main_finding = |findings| search(1).main_finding(&record(&Schedule::default(), findings)).cloned();
+
+    assert_eq!(main_finding(vec![undecided("stale"), failure("lost")]), Some(failure("lost")));
+    assert_eq!(main_finding(vec![undecided("stale")]), Some(undecided("stale")));
 }
 
 #[test]
