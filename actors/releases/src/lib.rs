@@ -26,5 +26,5 @@ pub use error::{RollbackLoss, RolloutError, TargetError};
 pub use machine::{ObservedMachine, RELEASE_GROUP, Role, is_deployed, watched_machines};
 pub use remembered::{missing, remembered_machines};
 pub use reservation::{Reservation, Reserved};
-pub use run::{PULL_NOTE, Report, Run};
+pub use run::{OUTPUT_INDENT, PULL_NOTE, Report, Run};
 pub use succession::own_metadata;

@@ -7,5 +7,5 @@ mod steps;
 mod watch;
 
 pub(crate) use self::context::retry;
-pub use self::context::{Report, Run};
+pub use self::context::{OUTPUT_INDENT, Report, Run};
 pub use self::watch::PULL_NOTE;

@@ -7,7 +7,7 @@ use skein_model::machine::{MachineConfig, MachineState};
 use skein_model::{MachineId, NodeName};
 use tokio::time::{sleep, timeout};
 
-use super::context::{LAST_LINES, Run, retry};
+use super::context::{LAST_LINES, OUTPUT_INDENT, Run, retry};
 use crate::error::{RolloutError, TargetError};
 use crate::fleet::{Fleet, Launch};
 use crate::health::{self, DEFAULT_WAIT};
@@ -165,7 +165,11 @@ impl<F: Fleet> Run<F> {
                 })
             }
         };
-        self.report_log(id, node, shown.last_number, LAST_LINES.max(FIRST_LINES - shown.count)).await;
+
+        for line in self.output(id, node, shown.last_number, LAST_LINES.max(FIRST_LINES - shown.count)).await
+        {
+            self.note(line);
+        }
         result
     }
 
@@ -198,7 +202,7 @@ impl<F: Fleet> Run<F> {
                 && let Ok(lines) = self.fleet.logs(id, node, shown.last_number).await
             {
                 for (number, line) in lines.into_iter().take(FIRST_LINES - shown.count) {
-                    self.note(format!("  {line}"));
+                    self.note(format!("{OUTPUT_INDENT}{line}"));
                     *shown = ReportedOutput { last_number: number, count: shown.count + 1 };
                 }
                 if shown.count == FIRST_LINES {

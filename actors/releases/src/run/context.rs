@@ -23,6 +23,8 @@ const RETRY_TIME: Duration = Duration::from_secs(30);
 const RETRY_PAUSE: Duration = Duration::from_millis(300);
 /// The lines of a failed Machine's log in a report.
 pub(super) const LAST_LINES: usize = 100;
+/// The beginning of the lines that a Machine has written. They follow the line of the step to which they belong.
+pub const OUTPUT_INDENT: &str = "  ";
 
 /// Takes the lines that tell what happens.
 pub type Report = Arc<dyn Fn(String) + Send + Sync>;
@@ -178,13 +180,28 @@ impl<F: Fleet> Run<F> {
         }
     }
 
-    /// Reports the last lines among those with numbers above `after`.
-    pub(super) async fn report_log(&self, id: MachineId, node: &NodeName, after: u64, most: usize) {
+    /// The last lines of a Machine's output among those with numbers above `after`, as a report has them.
+    pub(super) async fn output(
+        &self,
+        id: MachineId,
+        node: &NodeName,
+        after: u64,
+        most: usize,
+    ) -> Vec<String> {
         match self.fleet.logs(id, node, after).await {
             Ok(lines) => lines[lines.len().saturating_sub(most)..]
                 .iter()
-                .for_each(|(_, line)| self.note(format!("  {line}"))),
-            Err(error) => self.note(format!("the output of Machine {id} can't be read: {error}")),
+                .map(|(_, line)| format!("{OUTPUT_INDENT}{line}"))
+                .collect(),
+            Err(error) => vec![format!("the output of Machine {id} can't be read: {error}")],
+        }
+    }
+
+    /// Reports a step with output that was read before, so that the steps of other Machines do not come between them.
+    pub(super) fn note_with_output(&self, step: String, output: Vec<String>) {
+        self.note(step);
+        for line in output {
+            self.note(line);
         }
     }
 }

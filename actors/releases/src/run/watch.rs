@@ -20,6 +20,8 @@ const FIRST_PAUSE: Duration = Duration::from_millis(25);
 const LONGEST_PAUSE: Duration = Duration::from_millis(200);
 /// After this time, a line tells what a Machine waits for.
 const QUIET_TIME: Duration = Duration::from_secs(10);
+/// The lines of output that are shown of a Machine that is slow to start, or that does not listen.
+const RECENT_LINES: usize = 10;
 const PULL_INTERVAL: Duration = Duration::from_secs(1);
 /// The beginning of the lines that tell how far a node is with getting an image.
 pub const PULL_NOTE: &str = "the node of Machine";
@@ -69,7 +71,7 @@ impl<F: Fleet> Run<F> {
                 self.note(format!("warning: as before this release, {error}"))
             }
             Err(error) => {
-                self.report_log(id, node, 0, LAST_LINES).await;
+                self.report_last_output(id, node).await;
                 return Err(error);
             }
         }
@@ -99,9 +101,9 @@ impl<F: Fleet> Run<F> {
                     return Ok((machine, verdict));
                 }
                 Verdict::Deaf(reason) => {
-                    self.note(format!(
-                        "warning: Machine {id} in {region} runs and can't be reached: {reason}"
-                    ));
+                    let step =
+                        format!("warning: Machine {id} in {region} runs and can't be reached: {reason}");
+                    self.note_with_output(step, self.output(id, node, 0, RECENT_LINES).await);
                     return Ok((machine, verdict));
                 }
                 Verdict::Failed(reason) => {
@@ -111,15 +113,23 @@ impl<F: Fleet> Run<F> {
                 Verdict::Asleep => self.order(id, node, Order::Start).await?,
                 Verdict::Pending(reason) => {
                     if began.elapsed() > QUIET_TIME && std::mem::take(&mut is_quiet) {
-                        self.note(format!(
+                        let step = format!(
                             "waiting up to {} s for Machine {id}: {reason}",
                             demands.within.as_secs()
-                        ));
+                        );
+                        self.note_with_output(step, self.output(id, node, 0, RECENT_LINES).await);
                     }
                 }
             }
             sleep(pause).await;
             pause = (pause * 2).min(LONGEST_PAUSE);
+        }
+    }
+
+    async fn report_last_output(&self, id: MachineId, node: &NodeName) {
+        let output = self.output(id, node, 0, LAST_LINES).await;
+        if !output.is_empty() {
+            self.note_with_output(format!("the last output of Machine {id}:"), output);
         }
     }
 
@@ -155,7 +165,7 @@ impl<F: Fleet> Run<F> {
             if let Some(crash) =
                 health::exits(&machine).into_iter().find(|exit| exit.code != 0 && exit.at_ms > process.run)
             {
-                self.report_log(machine.id, &actual.node, 0, LAST_LINES).await;
+                self.report_last_output(machine.id, &actual.node).await;
                 let reason = Unhealthy::Ended(crash.reason);
                 return Err(RolloutError::Unhealthy {
                     id: machine.id,
