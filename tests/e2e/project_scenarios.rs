@@ -150,6 +150,35 @@ fn app_that_does_not_become_ready_ends_the_run_with_its_last_answer() {
     }
 }
 
+#[test]
+fn app_that_does_not_start_shows_its_output_during_the_wait_and_in_the_error() {
+    const COMPLAINS: &str = r#""sh -c 'echo no $((6 * 7)); sleep 600'""#;
+    let hanging_release_command =
+        format!("[deploy]\nrelease_command = {COMPLAINS}\nrelease_command_timeout = '12s'");
+    let failing_check = "[deploy]\nwait_timeout = '12s'\n[checks.alive]\ntype = 'tcp'\nport = 8080";
+    for (verb, config, wait, error) in [
+        ("explore", hanging_release_command.as_str(), "waiting for the deploy of db", "/errors/0"),
+        ("run", failing_check, "waiting up to 12 s for Machine", "/not_run/0/error"),
+    ] {
+        let environment = TestEnvironment::new();
+        project(&environment, "app = [{ config = 'db/fly.toml' }, { config = 'web.toml' }]");
+        let config = format!("app = 'db'\n[processes]\napp = {COMPLAINS}\n{config}");
+        fs::write(environment.path().join("project/db/fly.toml"), config).unwrap();
+        let mut command = environment.command();
+        command.current_dir(environment.path()).args(["chaos", verb, "project/test.toml", "--json"]);
+
+        let result = run(&mut command, COMMAND_TIMEOUT);
+
+        assert_eq!(result.status.code(), Some(3), "{result:#?}");
+        let lines = result.stderr.lines().skip_while(|line| !line.contains(wait));
+        let mut before_failure =
+            lines.take_while(|line| !line.contains("last output") && !line.starts_with("error"));
+        assert!(before_failure.any(|line| line.ends_with("no 42")), "{result:#?}");
+        let json: serde_json::Value = serde_json::from_str(&result.stdout).unwrap();
+        assert!(json.pointer(error).unwrap().as_str().unwrap().contains("no 42"), "{json}");
+    }
+}
+
 /// A command stops London's node beyond the end of a fault, as a busy host would.
 #[test]
 fn slow_nodes_fail_only_a_run_with_the_sample_app_or_with_an_explicit_limit() {

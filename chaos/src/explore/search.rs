@@ -75,7 +75,7 @@ pub struct Results {
     pub runs: u32,
     pub faults_injected: usize,
     pub faults_confirmed: usize,
-    /// Why runs could not be carried out. Each was tried again.
+    /// Why runs could not be carried out.
     pub errors: Vec<String>,
     pub failure: Option<FoundFailure>,
     /// The runs in which nothing failed, and an expectation could not be judged.
@@ -191,14 +191,12 @@ impl Search {
     }
 
     fn on_error(&mut self, error: String) {
-        if self.results.runs == 0 {
-            self.stage = Stage::Ended(Ending::NotStarted);
-            return;
-        }
-
         self.results.errors.push(error);
         self.failed_attempts += 1;
-        if self.failed_attempts == MAX_ATTEMPTS {
+
+        if self.results.runs == 0 {
+            self.stage = Stage::Ended(Ending::NotStarted);
+        } else if self.failed_attempts == MAX_ATTEMPTS {
             self.stage = Stage::Ended(Ending::GaveUp);
         }
     }

@@ -12,7 +12,7 @@ use skein_chaos::explore::{
     Action, Bounds, Drawer, Ending, FaultKinds, Limits, MAX_ATTEMPTS, Purpose, Results, RunResult, Schedule,
     Search, without_own_faults,
 };
-use skein_chaos::{Finding, RunRecord};
+use skein_chaos::{Finding, NotRun, RunRecord};
 use skein_model::AppName;
 use tokio::time::Instant;
 
@@ -135,7 +135,13 @@ async fn explore(args: ExploreArgs, ctx: &Ctx, interpreter: Interpreter) -> anyh
 
     // An interrupted search reports what it has found.
     let results = search.results();
-    reports::write(&args.report, results.record.as_slice(), &[])?;
+    let error = match &ending {
+        Ok(Ending::NotStarted | Ending::GaveUp) => results.errors.last().cloned(),
+        Ok(Ending::Survived | Ending::Failed | Ending::Undecided | Ending::NotConfirmed) => None,
+        Err(error) => Some(format!("{error:#}")),
+    };
+    let not_run = error.map(|error| NotRun { scenario: found.name, error });
+    reports::write(&args.report, results.record.as_slice(), not_run.as_slice())?;
     if ctx.json {
         out::json(&explorer.json(results))?;
     } else {

@@ -1,5 +1,8 @@
 //! Brings up what a scenario needs: its cluster and its apps.
 
+mod first_deploy;
+mod waits;
+
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -13,6 +16,7 @@ use skein_machine::isolation::choose;
 use skein_model::AppName;
 use skein_model::isolation::{Isolation, IsolationChoice};
 use skein_testbed::{ClusterDir, Home, Latency, NodeSpec, Progress};
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::args::ProjectArgs;
@@ -163,7 +167,8 @@ impl RunContext {
             // The time line of the run shows the faults of nodes instead.
             progress: Progress::new(|_| {}),
         };
-        EmbeddedCluster::launch(&self.home, options).await
+        let launch = EmbeddedCluster::launch(&self.home, options);
+        waits::telling(launch, async |waited| waits::tell("the cluster to start", waited, &[])).await
     }
 
     /// Deploys the apps of a scenario and runs it.
@@ -181,17 +186,24 @@ impl RunContext {
         let writes = WritesDirectory::new(scenario, cluster)?;
         let deploys = self.deploys(scenario, &dir, writes.as_ref())?;
         deploys::create_apps_with_networks(scenario, cluster).await?;
+
         // The messages of a deploy are of interest only for the user's own apps.
         let has_own_apps =
             !self.project.apps.is_empty() || scenario.apps.iter().any(|app| app.file.is_some());
         let muted = (!has_own_apps).then(out::mute);
+        let client = testbed_client(cluster)?;
         for deploy in deploys.iter().cloned() {
-            match own {
-                Some(own) => drop(own.deploy(deploy).await?),
-                None => drop(deploy::deploy(&testbed_client(cluster)?, deploy).await?),
-            }
+            let app = deploy.app.clone().context("invariant: the first deploys name their apps")?;
+            let deploying = async {
+                match own {
+                    Some(own) => own.deploy(deploy).await.map(drop),
+                    None => deploy::deploy(&client, deploy).await.map(drop),
+                }
+            };
+            first_deploy::follow(&client, &app, deploying).await?;
         }
         drop(muted);
+
         let options = RunOptions {
             scenario: found.name.clone(),
             seed,
@@ -203,7 +215,21 @@ impl RunContext {
             scratch_app,
         };
         display.begin(scenario, cluster);
-        Ok(skein_chaos::run(cluster, scenario, options, &mut |progress| display.progress(progress)).await?)
+
+        // Unless output is muted, the display shows each wait as it begins.
+        let tells_waits = out::is_muted();
+        let (awaited, changes) = watch::channel(None);
+        let running = async move {
+            let mut on_progress = |progress| {
+                if tells_waits {
+                    awaited.send_replace(waits::awaited(&progress));
+                }
+                display.progress(progress);
+            };
+            skein_chaos::run(cluster, scenario, options, &mut on_progress).await
+        };
+        let (record, ()) = tokio::join!(Box::pin(running), waits::follow(changes));
+        Ok(record?)
     }
 
     /// The first deploys: those that the scenario describes, and then those of the command line.

@@ -245,6 +245,7 @@ fn error_in_the_first_run_ends_the_search() {
     let search = drive(search(9), |_, _, _| RunResult::NotRun("no app".to_owned()));
 
     assert_eq!(search.ending, Ending::NotStarted);
+    assert_eq!(search.results.errors, ["no app"]);
     assert_eq!(search.runs.len(), 1);
 }
 
