@@ -14,7 +14,7 @@ use anyhow::Context as _;
 use clap::{ArgAction, Subcommand};
 use fly_toml::split_words;
 use skein_api_client::Client;
-use skein_machine::session::{Action, Request};
+use skein_api_types::session::{Action, Request};
 
 use self::choice::MachineChoice;
 pub(crate) use self::choice::Place;

@@ -5,7 +5,7 @@ use std::pin::pin;
 use std::task::{Context, Poll, Waker};
 
 use axum::body::Body;
-use skein_machine::session::Frame;
+use skein_machine::session::read_frame;
 use skein_otlp::{Call, Limits, Message, Signal};
 use socket_keeper::{Channel, List};
 use socket2::{Domain, Socket, Type};
@@ -49,7 +49,7 @@ pub fn otlp(bytes: &[u8]) {
 pub fn session_frames(mut bytes: &[u8]) {
     loop {
         let before = bytes;
-        let Ok(frame) = ready(Frame::read(&mut bytes)) else { return };
+        let Ok(frame) = ready(read_frame(&mut bytes)) else { return };
         assert_eq!(frame.encode(), before[..before.len() - bytes.len()]);
     }
 }

@@ -7,7 +7,8 @@ use std::time::Duration;
 use anyhow::{Context as _, ensure};
 use skein_api_client::Client;
 use skein_api_types::machines::MachineExec;
-use skein_machine::session::{END_MARKER, Frame};
+use skein_api_types::session::Frame;
+use skein_machine::session::END_MARKER;
 use skein_model::{AppName, MachineId};
 use tokio::io::{AsyncRead, AsyncReadExt as _};
 

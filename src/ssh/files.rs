@@ -6,7 +6,7 @@ use std::path::Path;
 
 use anyhow::{Context as _, ensure};
 use skein_api_client::Client;
-use skein_machine::session::{Action, Request};
+use skein_api_types::session::{Action, Request};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_util::io::InspectReader;
 

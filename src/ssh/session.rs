@@ -1,10 +1,11 @@
 //! The client of a session in a Machine.
 
 use anyhow::{Context as _, bail};
+use skein_api_client::session::{read_frame, read_greeting};
 use skein_api_client::{ByteStream, Client};
-use skein_machine::session::{Frame, GREETING, Request};
+use skein_api_types::session::{Frame, Request};
 use skein_model::MachineId;
-use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, BufReader};
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, BufReader};
 
 use super::terminal::send_input;
 
@@ -20,12 +21,8 @@ impl Session {
         request: &Request,
     ) -> anyhow::Result<Option<Self>> {
         let mut stream = client.terminal(machine, &request.to_words()).await?;
-        let mut greeting = Vec::new();
-        (&mut stream).take(GREETING.len() as u64).read_to_end(&mut greeting).await.context(LOST)?;
-        if greeting.is_empty() {
-            bail!(LOST);
-        }
-        Ok((greeting == GREETING).then_some(Self(stream)))
+        let is_greeted = read_greeting(&mut stream).await.context(LOST)?;
+        Ok(is_greeted.then_some(Self(stream)))
     }
 
     /// Passes the bytes until the process has ended, and returns its exit code.
@@ -50,7 +47,7 @@ async fn receive(
     mut errors: impl AsyncWrite + Unpin,
 ) -> anyhow::Result<i32> {
     loop {
-        match Frame::read(&mut from).await.context(LOST)? {
+        match read_frame(&mut from).await.context(LOST)? {
             Frame::Output(bytes) => write(&mut output, &bytes).await.context("write the output")?,
             // Stderr may be closed.
             Frame::Error(bytes) => write(&mut errors, &bytes).await.unwrap_or_default(),

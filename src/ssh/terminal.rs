@@ -3,7 +3,7 @@
 use std::io::{self, IsTerminal as _};
 
 use rustix::termios::{OptionalActions, Termios, tcgetattr, tcgetwinsize, tcsetattr};
-use skein_machine::session::{Frame, MAX_CONTENT};
+use skein_api_types::session::{Frame, MAX_CONTENT};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::signal::unix::{SignalKind, signal};
 

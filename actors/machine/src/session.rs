@@ -1,19 +1,29 @@
-//! Sessions in a Machine: shells, commands and copies of files, each over one stream of [`Frame`]s.
+//! The Machine's end of [sessions](skein_api_types::session): shells, commands and copies of files.
 //!
-//! A client opens the stream of a terminal, with the words of [`Request::to_words`] as its command. The Machine's node
-//! answers with [`GREETING`], and connects the frames with the pipes of a process. That is the command itself, or
-//! this binary as a helper if the session needs a terminal, another user or a file.
+//! The Machine's node connects the frames of a session with the pipes of a process. That is the command itself, or this
+//! binary as a helper if the session needs a terminal, another user or a file.
 //!
-//! An earlier version takes the words for a command that does not exist, so its answer lacks the greeting. Any other
-//! command gets the stream of those versions: the output of a terminal, [`END_MARKER`], and the exit code.
+//! A client that sends a command instead of a request gets the stream of earlier versions: the output of a terminal,
+//! [`END_MARKER`], and the exit code.
 
 mod files;
-mod frame;
 mod helper;
 mod pty;
-mod request;
 
-pub use self::frame::{Frame, MAX_CONTENT};
+use std::io;
+
+use skein_api_types::session::Frame;
+use tokio::io::{AsyncRead, AsyncReadExt as _};
+
 pub(crate) use self::helper::serve;
 pub use self::helper::{END_MARKER, NOT_STARTED, SUBCOMMAND, main};
-pub use self::request::{Action, GREETING, Request};
+
+/// Reads the next frame of a client.
+///
+/// The end of the stream is an error, because each direction has a frame for its end.
+pub async fn read_frame(from: &mut (impl AsyncRead + Unpin)) -> io::Result<Frame> {
+    let letter = from.read_u8().await?;
+    let mut content = vec![0; from.read_u16().await?.into()];
+    from.read_exact(&mut content).await?;
+    Frame::decode(letter, content)
+}

@@ -5,11 +5,12 @@ mod session;
 use std::io;
 use std::time::Duration;
 
+use skein_api_types::session::Request;
 use skein_cluster::BoxFuture;
 use skein_cluster::backhaul::FrameStream;
 use skein_machine::privileged::Author;
 use skein_machine::protocol::Program;
-use skein_machine::session::{Request, SUBCOMMAND};
+use skein_machine::session::SUBCOMMAND;
 use skein_machine::{CommandSession, MachineError, Machines};
 use skein_model::wire::{Frame, OpenTerminal, TerminalRefusal};
 use skein_model::{NodeNumber, codec};

@@ -9,6 +9,7 @@ mod machines_api;
 mod nodes;
 mod releases;
 mod servers;
+pub mod session;
 mod skein_api;
 
 pub use call::{Call, escape};

@@ -17,6 +17,7 @@ pub mod private;
 pub mod releases;
 pub mod secrets;
 pub mod servers;
+pub mod session;
 pub mod trace;
 pub mod volumes;
 

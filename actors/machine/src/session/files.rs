@@ -6,8 +6,7 @@ use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
 
 use rustix::fs::{CWD, Mode, OFlags, RenameFlags, ResolveFlags, openat2, renameat_with};
 use rustix::io::Errno;
-
-use super::frame::Frame;
+use skein_api_types::session::Frame;
 
 /// Copies a file to standard output.
 pub(super) fn get(path: &str) -> io::Result<()> {

@@ -6,9 +6,9 @@ use std::path::Path;
 use std::process::{Command, ExitCode, ExitStatus};
 
 use nix::unistd::{self, Gid};
+use skein_api_types::session::{Action, GREETING, Request};
 use skein_images::ImageUser;
 
-use super::request::{Action, GREETING, Request};
 use super::{files, pty};
 
 /// The hidden subcommand of this binary that [`main`] serves.

@@ -11,8 +11,7 @@ use std::process::{Command, ExitStatus};
 use nix::fcntl::OFlag;
 use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};
 use rustix::termios::{Winsize, tcsetwinsize};
-
-use super::frame::Frame;
+use skein_api_types::session::Frame;
 
 /// Ctrl-D.
 const END_OF_FILE: u8 = 4;

@@ -3,7 +3,8 @@
 use std::io;
 use std::time::Duration;
 
-use skein_machine::session::{Action, Frame, GREETING, MAX_CONTENT, NOT_STARTED, Request};
+use skein_api_types::session::{Action, Frame, GREETING, MAX_CONTENT, Request};
+use skein_machine::session::{NOT_STARTED, read_frame};
 use skein_machine::{CommandInput, CommandSession};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, split};
 use tokio::time::sleep;
@@ -99,7 +100,7 @@ async fn pass_input(
     as_frames: bool,
 ) -> io::Result<()> {
     loop {
-        let bytes = match Frame::read(&mut client).await? {
+        let bytes = match read_frame(&mut client).await? {
             frame if as_frames => frame.encode(),
             Frame::Input(bytes) => bytes,
             Frame::EndOfInput => {

@@ -2,8 +2,6 @@
 
 use std::io::{self, Read};
 
-use tokio::io::{AsyncRead, AsyncReadExt as _};
-
 /// The most bytes of data in one frame.
 pub const MAX_CONTENT: usize = u16::MAX as usize;
 
@@ -40,7 +38,7 @@ impl Frame {
         }
     }
 
-    fn decode(letter: u8, content: Vec<u8>) -> io::Result<Self> {
+    pub fn decode(letter: u8, content: Vec<u8>) -> io::Result<Self> {
         Ok(match (letter, content.as_slice()) {
             (b'k', _) => Self::Input(content),
             (b'z', []) => Self::EndOfInput,
@@ -53,14 +51,7 @@ impl Frame {
     }
 
     /// The end of the stream is an error, because each direction has a frame for its end.
-    pub async fn read(from: &mut (impl AsyncRead + Unpin)) -> io::Result<Self> {
-        let letter = from.read_u8().await?;
-        let mut content = vec![0; from.read_u16().await?.into()];
-        from.read_exact(&mut content).await?;
-        Self::decode(letter, content)
-    }
-
-    pub(super) fn read_blocking(from: &mut impl Read) -> io::Result<Self> {
+    pub fn read_blocking(from: &mut impl Read) -> io::Result<Self> {
         let mut head = [0; 3];
         from.read_exact(&mut head)?;
         let mut content = vec![0; u16::from_be_bytes([head[1], head[2]]).into()];
