@@ -100,8 +100,8 @@ pub(crate) async fn console(
 ) -> anyhow::Result<ExitCode> {
     let machine = place.machine;
     let has_terminal = pty.unwrap_or(io::stdin().is_terminal() && io::stdout().is_terminal());
-    let request =
-        Request { action: Action::Run { command: words.clone(), has_terminal }, user: place.user.clone() };
+    let action = Action::Run { command: words.clone(), has_terminal, is_unattended: false };
+    let request = Request { action, user: place.user.clone() };
     let opened = Session::open(client, machine, &request).await;
     let result = match opened.with_context(|| format!("open a session in Machine {machine}"))? {
         Some(session) => {

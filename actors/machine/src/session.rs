@@ -1,7 +1,7 @@
 //! The Machine's end of [sessions](skein_api_types::session): shells, commands and copies of files.
 //!
 //! The Machine's node connects the frames of a session with the pipes of a process. That is the command itself, or this
-//! binary as a helper if the session needs a terminal, another user or a file.
+//! binary as a helper if the session needs a terminal, another user, a file, or one pipe for both outputs.
 //!
 //! A client that sends a command instead of a request gets the stream of earlier versions: the output of a terminal,
 //! [`END_MARKER`], and the exit code.

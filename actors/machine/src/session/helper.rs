@@ -50,8 +50,12 @@ fn serve_request(Request { action, user }: Request, env: &[(String, String)]) ->
     match action {
         Action::Get { path } => files::get(&path).map(|()| 0),
         Action::Put { path, mode } => files::put(&path, mode).map(|()| 0),
-        Action::Run { command: words, has_terminal } => {
+        Action::Run { command: words, has_terminal, is_unattended } => {
             let mut command = command(&words, &env);
+            if is_unattended {
+                command.stderr(io::stdout());
+            }
+
             let error = match has_terminal {
                 true => match pty::run(command) {
                     Ok(status) => return Ok(shell_code(status)),

@@ -3,16 +3,20 @@
 use std::io;
 use std::time::Duration;
 
+use nix::errno::Errno;
 use skein_api_types::session::{Action, Frame, GREETING, MAX_CONTENT, Request};
 use skein_machine::session::{NOT_STARTED, read_frame};
 use skein_machine::{CommandInput, CommandSession};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, split};
+use tokio::net::unix::pipe;
 use tokio::time::sleep;
 
 /// How long the output may pause after the end of the process. Processes that it has left running keep the pipes open.
 const LAST_OUTPUT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The interval of empty frames in a silent session. They show that a client is gone while its input waits.
 const HEARTBEAT: Duration = Duration::from_secs(15);
+/// The most bytes that a pipe holds, by Linux's default for `pipe-max-size`.
+const MAX_PIPE_BYTES: usize = 1 << 20;
 
 #[derive(Debug)]
 pub enum Session {
@@ -58,6 +62,7 @@ async fn run(
         stdin.let_end_by_itself();
     }
     let input = pass_input(from_client, &mut stdin, request.takes_frames());
+    let is_unattended = matches!(request.action, Action::Run { is_unattended: true, .. });
 
     let output = async {
         let mut buffers = [vec![0; MAX_CONTENT], vec![0; MAX_CONTENT]];
@@ -78,6 +83,11 @@ async fn run(
                 }
                 end = &mut ended, if exit.is_none() => {
                     exit = Some(end.map_err(|_| io::Error::other("the Machine has stopped"))?);
+                    if is_unattended {
+                        to_client.write_all(&Frame::Output(read_buffered(&stdout)?).encode()).await?;
+                        to_client.write_all(&Frame::Error(read_buffered(&stderr)?).encode()).await?;
+                        break;
+                    }
                     continue;
                 }
                 () = sleep(HEARTBEAT), if exit.is_none() => Frame::Output(Vec::new()),
@@ -91,6 +101,18 @@ async fn run(
         result = output => result,
         result = input => result,
     }
+}
+
+/// Returns the data that is in the pipe now. One read takes all of it.
+fn read_buffered(pipe: &pipe::Receiver) -> io::Result<Vec<u8>> {
+    let mut bytes = vec![0; MAX_PIPE_BYTES];
+    // The runtime may not know yet that there is something to read.
+    let length = match nix::unistd::read(pipe, &mut bytes) {
+        Err(Errno::EAGAIN) => 0,
+        result => result?,
+    };
+    bytes.truncate(length);
+    Ok(bytes)
 }
 
 /// Runs until the client is gone.

@@ -18,7 +18,14 @@ pub struct Request {
 #[serde(rename_all = "snake_case")]
 pub enum Action {
     /// Runs a command, or a shell if it is empty.
-    Run { command: Vec<String>, has_terminal: bool },
+    Run {
+        command: Vec<String>,
+        has_terminal: bool,
+        /// Standard error goes to the output too, which keeps their order, and the session does not wait for processes
+        /// that the command leaves running. Earlier versions ignore this.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        is_unattended: bool,
+    },
     /// Writes a file to the output.
     Get { path: String },
     /// Makes a new file of the input.
@@ -41,7 +48,9 @@ impl Request {
     /// The command, if it runs without the helper. The machine-init of any version can start that.
     pub fn plain_command(&self) -> Option<(&String, &[String])> {
         match (&self.action, &self.user) {
-            (Action::Run { command, has_terminal: false }, None) => command.split_first(),
+            (Action::Run { command, has_terminal: false, is_unattended: false }, None) => {
+                command.split_first()
+            }
             _ => None,
         }
     }
