@@ -82,6 +82,34 @@ fn failing_and_hanging_commands_fail_the_run_and_leave_no_process() {
 }
 
 #[test]
+fn command_in_a_machine_shows_the_end_of_its_output_and_ends_with_its_process() {
+    let environment = TestEnvironment::new();
+    let scenario = r#"duration = '1s'
+        [[check]]
+        machine = 'hello'
+        exec = "sh -c 'seq 150000 >&2; echo $((1 + 2)) failed; exit 1'"
+        [[check]]
+        machine = 'hello'
+        exec = "sh -c 'echo $$ > pid; echo $((2 + 2)) begun; exec sleep 600'"
+        within = '5s'
+        [[check]]
+        machine = 'hello'
+        exec = "sh -c 'cat; pid=$(cat pid) && while kill -0 $pid; do sleep 0.1; done'"
+        [[check]]
+        machine = 'hello'
+        exec = "sh -c 'while echo logs; do sleep 0.1; done &'""#;
+
+    let result = run(&mut project(&environment, scenario), COMMAND_TIMEOUT);
+
+    assert_eq!(result.status.code(), Some(1), "{result:#?}");
+    for words in
+        ["150000\n      3 failed", "gives it longer\n      4 begun", "✓ `sh -c 'cat;", "✓ `sh -c 'while echo"]
+    {
+        assert!(result.stdout.contains(words), "{words}: {result:#?}");
+    }
+}
+
+#[test]
 fn command_ends_when_its_run_is_interrupted_or_killed() {
     for name in ["INT", "KILL"] {
         let environment = TestEnvironment::new();

@@ -36,7 +36,7 @@ impl std::fmt::Display for Command {
             Self::Deploy { app } => write!(f, "deploy {app}"),
             Self::Other(words) => f.write_str(&words.join(" ")),
             Self::Shell(line) => f.write_str(&line.replace('\n', "; ")),
-            Self::Exec { machines, words } => write!(f, "{} in {machines}", words.join(" ")),
+            Self::Exec { machines, line, .. } => write!(f, "{} in {machines}", line.replace('\n', " ")),
         }
     }
 }
@@ -68,14 +68,6 @@ pub(super) enum TimeLimit {
 }
 
 impl TimeLimit {
-    /// The time that is left, if that is known.
-    fn remaining(&self) -> Option<Duration> {
-        match self {
-            Self::Fixed(timeout) => Some(*timeout),
-            Self::AfterLoad(clock) => Some((clock.known_end()? + GRACE).saturating_sub(clock.elapsed())),
-        }
-    }
-
     async fn expired(&self) {
         match self {
             Self::Fixed(timeout) => tokio::time::sleep(*timeout).await,
@@ -141,17 +133,10 @@ impl Commands {
                     self.shell.as_ref().ok_or(ChaosError::Invalid("this run has no access to the host"))?;
                 return shell.run(&own_text(line), limit.expired(), output).await;
             }
-            Command::Exec { machines, words } => {
+            Command::Exec { machines, words, .. } => {
                 let rng = Seed::new(self.seed).child(&format!("step {number} at {:?}", step.at));
-                return own_command::exec(
-                    client,
-                    machines,
-                    words.iter().map(own_text).collect(),
-                    limit.remaining().unwrap_or(Duration::MAX),
-                    rng,
-                    output,
-                )
-                .await;
+                let words: Vec<String> = words.iter().map(own_text).collect();
+                return own_command::exec(client, machines, &words, limit.expired(), rng, output).await;
             }
             Command::Other(words) => words.iter().map(numbered).collect(),
             Command::Deploy { app } => vec!["deploy".into(), app.to_string()],

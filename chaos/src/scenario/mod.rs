@@ -7,6 +7,7 @@ mod app;
 mod check;
 mod count;
 mod earliest;
+mod exec;
 mod expect;
 mod library;
 mod load;

@@ -7,7 +7,7 @@ use skein_model::region::Regions;
 use super::surroundings::{FileError, Surroundings};
 use super::table::Table;
 use super::timing::Timing;
-use super::{Command, Order, Step, StepRole, value};
+use super::{Command, Order, Step, StepRole, exec, value};
 
 /// The words of `machines VERB` that a scenario can use.
 const MACHINE_VERBS: [&str; 7] = ["start", "stop", "suspend", "restart", "cordon", "uncordon", "destroy"];
@@ -69,13 +69,17 @@ pub(super) fn read_own_command(
         let line = value::text(value)?.trim().replace("\r\n", "\n");
         if line.is_empty() { Err("is empty".into()) } else { Ok(Command::Shell(line)) }
     });
-    let words = fields.optional("exec", value::words);
+    let line = fields.optional("exec", exec::read);
     let machines = fields.optional("machine", value::sentence);
     if fields.has("exec") != fields.has("machine") {
         fields.error("machine", "belongs to `exec`, and says where that runs, for example \"db@lhr\"");
     }
 
-    let in_machine = machines.zip(words).map(|(machines, words)| Command::Exec { machines, words });
+    let in_machine = machines.zip(line).map(|(machines, exec::Line { line, words })| Command::Exec {
+        machines,
+        line,
+        words,
+    });
     on_host.or(in_machine)
 }
 

@@ -333,6 +333,6 @@ pub enum Command {
     Other(Vec<String>),
     /// A line for `sh` on this host.
     Shell(String),
-    /// A command in each started Machine of a place such as `db@lhr`.
-    Exec { machines: String, words: Vec<String> },
+    /// A command in each started Machine of a place such as `db@lhr`. `line` has the `words` as they were written.
+    Exec { machines: String, line: String, words: Vec<String> },
 }
