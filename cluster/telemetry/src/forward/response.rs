@@ -31,7 +31,7 @@ pub(super) struct Accepted {
     pub(super) message: String,
 }
 
-#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(super) enum SendError {
     /// A collector for traces alone, such as Jaeger, answers so.
     #[error("the collector does not take the signal")]
@@ -52,16 +52,19 @@ impl SendError {
     pub(super) fn of_grpc(status: &Status) -> Self {
         // tonic gives a broken connection one of several codes. Only a status of its own has a source.
         if let Some(error) = status.source() {
-            return Self::unreachable(error);
+            return error.downcast_ref::<Self>().cloned().unwrap_or_else(|| Self::unreachable(error));
         }
         let code = status.code();
         let cause = answers(format_args!("{code:?}"), status.message());
         let retry = status.get_details_retry_info();
         // tonic refuses a response beyond its limit with a code that is retryable otherwise.
         let is_too_long = status.message().contains("decoded message length too large");
+        // A proxy may end the stream without a status when the collector disconnects.
+        let is_cut_off = code == Code::Unknown && status.message().contains("missing grpc-status trailer");
         if code == Code::Unimplemented {
             Self::Unsupported
-        } else if (RETRYABLE_CODES.contains(&code) && !is_too_long)
+        } else if is_cut_off
+            || (RETRYABLE_CODES.contains(&code) && !is_too_long)
             || (code == Code::ResourceExhausted && retry.is_some())
         {
             Self::Busy { cause, pause: retry.and_then(|retry| retry.retry_delay) }
@@ -109,6 +112,15 @@ pub(super) fn of_http(head: &Parts, body: &[u8], now_us: u64) -> Result<Accepted
         429 | 502..=504 => SendError::Busy { cause, pause: retry_after(header(RETRY_AFTER), now_us) },
         _ => SendError::Refused(cause),
     })
+}
+
+/// The failure of a gRPC call that a proxy has answered with a status of HTTP. gRPC maps these statuses as OTLP over HTTP
+/// does (<https://github.com/grpc/grpc/blob/master/doc/http-grpc-status-mapping.md>).
+pub(super) fn of_grpc_proxy(head: &Parts, now_us: u64) -> Option<SendError> {
+    if head.headers.contains_key("grpc-status") {
+        return None;
+    }
+    of_http(head, &[], now_us).err()
 }
 
 /// Reads seconds or a date (RFC 9110, section 10.2.3).
@@ -165,6 +177,9 @@ mod tests {
         {
             assert_eq!(seconds(http(429, ("retry-after", value), b"").unwrap_err()), expected);
         }
+        let (head, ()) =
+            http::Response::builder().status(503).header("retry-after", "7").body(()).unwrap().into_parts();
+        assert_eq!(seconds(of_grpc_proxy(&head, 0).unwrap()), Some(7));
         for code in [Code::Unavailable, Code::ResourceExhausted] {
             let details = ErrorDetails::with_retry_info(Some(Duration::from_secs(7)));
             assert_eq!(seconds(SendError::of_grpc(&Status::with_error_details(code, "", details))), Some(7));

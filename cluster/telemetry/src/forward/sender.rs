@@ -6,7 +6,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use bytes::{Buf as _, BufMut as _, Bytes};
 use flate2::write::GzEncoder;
 use http::uri::PathAndQuery;
-use http::{HeaderValue, Request, header};
+use http::{HeaderValue, Request, Response, header};
 use http_body_util::{BodyExt as _, LengthLimitError, Limited};
 use hyper_util::client::legacy::ResponseFuture;
 use skein_http::Body;
@@ -15,6 +15,7 @@ use tonic::Status;
 use tonic::codec::{Codec, CompressionEncoding, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::metadata::MetadataMap;
 use tonic::transport::Channel;
+use tower::ServiceExt as _;
 
 use super::response::{self, Accepted, SendError};
 use crate::collector::{Collector, Transport};
@@ -71,11 +72,14 @@ impl Sender {
     }
 
     async fn call(&self, channel: Channel, encoded: Bytes) -> Result<Accepted, SendError> {
+        let channel = channel
+            .map_err(|error: tonic::transport::Error| SendError::unreachable(&error))
+            .map_result(reject_proxy_page);
         let mut client = tonic::client::Grpc::new(channel).accept_compressed(CompressionEncoding::Gzip);
         if self.uses_gzip {
             client = client.send_compressed(CompressionEncoding::Gzip);
         }
-        client.ready().await.map_err(|error| SendError::unreachable(&error))?;
+        client.ready().await?;
         let mut request = tonic::Request::new(encoded);
         *request.metadata_mut() = MetadataMap::from_headers(self.collector.headers.clone());
         let response =
@@ -103,6 +107,17 @@ impl Sender {
         let mut request = Request::post(collector.url.clone()).body(Body::from(body)).map_err(refused)?;
         *request.headers_mut() = headers;
         Ok(request)
+    }
+}
+
+/// tonic would read the error page of a proxy as a message, and report `INTERNAL`, which is not retried.
+fn reject_proxy_page(
+    result: Result<Response<tonic::body::Body>, SendError>,
+) -> Result<Response<tonic::body::Body>, SendError> {
+    let (head, body) = result?.into_parts();
+    match response::of_grpc_proxy(&head, skein_events::now_us()) {
+        Some(error) => Err(error),
+        None => Ok(Response::from_parts(head, body)),
     }
 }
 

@@ -58,15 +58,23 @@ fn lost(forwarder: &Forwarder) -> String {
 fn batch_is_repeated_only_while_that_can_help_and_its_loss_is_counted() {
     let http = |status| StatusCode::from_u16(status).unwrap().into_response();
     let grpc = |code| -> Response { Status::new(code, "").into_http() };
+    let page =
+        |status| (StatusCode::from_u16(status).unwrap(), "<html>A proxy's page</html>").into_response();
+    let cut_off = || ([("content-type", "application/grpc")], ()).into_response();
     let too_long = || vec![0; 5 << 20];
     for signal in Signal::ALL {
         for (protocol, failures, loss) in [
             (HTTP, [503, 502, 429, 504, 503, 503].map(http).into(), ""),
+            (HTTP, [502, 503, 504, 429].map(page).into(), ""),
             (HTTP, vec![http(400)], "collector 3"),
             (HTTP, vec![PARTIAL_SUCCESS.into_response()], "collector 1"),
             (HTTP, vec![too_long().into_response()], "collector 3"),
             (HTTP, vec![http(404)], "unsupported 3"),
             (GRPC, [Code::Unavailable; 6].map(grpc).into(), ""),
+            (GRPC, [502, 503, 504, 429].map(page).into(), ""),
+            (GRPC, vec![cut_off()], ""),
+            (GRPC, vec![page(403)], "collector 3"),
+            (GRPC, vec![page(404)], "unsupported 3"),
             (GRPC, vec![grpc(Code::ResourceExhausted)], "collector 3"),
             (GRPC, vec![grpc_success(PARTIAL_SUCCESS)], "collector 1"),
             (GRPC, vec![grpc_success(&too_long())], "collector 3"),
