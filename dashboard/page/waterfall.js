@@ -105,18 +105,21 @@ function spanRows({ spans }, record) {
   return rows;
 }
 
+const isFault = (name) => name.startsWith("fault at ");
+
 /** Whether the next attempt among these spans follows the instruction of the app to replay the request. */
 function isReplayed(later) {
-  const next = later.find((span) => !["route", "queue", "pause"].includes(span.name));
+  const next = later.find((span) => !["route", "queue", "pause"].includes(span.name) && !isFault(span.name));
   return next !== undefined && "skein.replay.hop" in next.attributes;
 }
 
-/** A span in words. The names are those of the spans of an edge (`route`, `queue`, `pause`, `backhaul`) or a method. */
+/** A span in words. The names are those of the spans of an edge (`route`, `queue`, `pause`, `backhaul`), a fault or a method. */
 function describe({ name, kind, parent_span_id: parent, attributes, error, sent_by: app }, replays) {
   const status = attributes["http.response.status_code"];
   const failed = error === null ? "" : " (failed)";
   const colored = (what, color) => ({ what: `${what}${failed}`, kind: failed ? "failed" : color });
   if (app) return colored(name, "app");
+  if (isFault(name)) return colored(name, "wait");
   if (name === "route") return colored("chooses a Machine", "");
   if (name === "pause") return colored("waits to reach a Machine", "wait");
   if (name === "backhaul" && kind === "client") return colored(`sends it to ${attributes["skein.region"] ?? "another node"}`, "network");

@@ -117,11 +117,13 @@ fn request_names_the_fault_before_the_dependency_that_its_machine_has_used() {
     ] {
         replace_fault(&laptop, fault);
         let clear = story(edge, unaffected);
-        assert!(!clear.contains("the fault"), "{clear}");
+        assert!(!clear.contains("the fault") && !clear.contains("fault at"), "{clear}");
         let slow = story(edge, host);
         let cause =
             format!("cause: during the request, its Machine used {dependency} under the fault `{fault}");
         assert_eq!(slow.matches(&cause).count(), 2, "{slow}");
+        let name = if dependency == "db" { dependency } else { "outside" };
+        assert_eq!(slow.matches(&format!("─ fault at {name}: {fault}")).count(), 1, "{slow}");
     }
     laptop.sh("skein down").expect_success();
 }

@@ -3,6 +3,7 @@
 
 pub(crate) mod causes;
 mod elections;
+mod fault_spans;
 mod file;
 mod follow_up;
 mod late_trace;

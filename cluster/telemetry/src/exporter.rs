@@ -188,6 +188,11 @@ impl Exporter {
         self.push(Collectors::All, SourceKind::Node, app, &self.traces(spans));
     }
 
+    /// Sends further spans of a request for `app`. They share the room of its requests, so they displace no events.
+    pub fn request_spans(&self, app: Option<&str>, spans: Vec<Span>) {
+        self.push(Collectors::All, SourceKind::Proxy, app, &self.traces(spans));
+    }
+
     fn traces(&self, spans: Vec<Span>) -> Message {
         let Environment { traces, span_limits, .. } = &self.0.environment;
         let spans = spans.into_iter().map(|span| span.into_proto(traces, span_limits));

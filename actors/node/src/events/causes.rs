@@ -181,6 +181,11 @@ impl CauseFinder {
 }
 
 impl Findings {
+    /// Those that the organization of the request may see.
+    pub(super) fn dependency_faults(&self, record: &RequestRecord) -> impl Iterator<Item = &DependencyFault> {
+        self.dependency_faults.iter().filter(|fault| Some(fault.org) == record.org_id)
+    }
+
     pub(super) fn causes(&self, record: &RequestRecord, obstacles: &Obstacles, end_us: u64) -> Vec<Link> {
         let entries =
             obstacles.machines().filter_map(|(machine, _)| self.of_machines.get(&machine)).flatten();
@@ -188,14 +193,12 @@ impl Findings {
         let visible =
             entries.filter(|entry| entry.app.as_ref().is_some_and(|app| Some(app.org_id) == record.org_id));
         let events: Vec<&Event> = visible.map(|entry| &entry.event).chain(&self.absences).collect();
-        let dependency_faults =
-            self.dependency_faults.iter().filter(|fault| Some(fault.org) == record.org_id);
         obstacles.causes(&Evidence {
             start_us: end_us.saturating_sub(record.ended.took_us),
             end_us,
             events: &events,
             faults: &self.faults,
-            dependency_faults: &Vec::from_iter(dependency_faults),
+            dependency_faults: &Vec::from_iter(self.dependency_faults(record)),
             edge: self.edge,
             name_of: &|node| Some(self.facts.node(node)?.name.clone()),
         })

@@ -1,18 +1,19 @@
-//! Completes what is said about requests that have met an obstacle: the links of their spans, the spans of those that
-//! were not sampled, and the proxy's errors in the app's log.
+//! Completes what is said about requests that have met an obstacle: the links of their spans, the spans of the faults
+//! at their dependencies and of requests that were not sampled, and the proxy's errors in the app's log.
 
 use std::time::Duration;
 
 use skein_edge::{EndedRequest, Recording};
 use skein_events::{Event, EventKind};
 use skein_model::MachineId;
-use skein_model::event::Period;
+use skein_model::event::{Period, SpanRef};
 use skein_model::facts::Facts;
 use skein_routing::explain::{Obstacles, RequestRecord};
 use skein_telemetry::Signal;
 use tokio::sync::mpsc;
 
 use super::causes::CauseFinder;
+use super::fault_spans;
 use super::late_trace::LateTrace;
 
 /// A request may fail a moment before the node of its Machine learns of the exit.
@@ -44,6 +45,15 @@ async fn complete(finder: &CauseFinder, batch: Vec<EndedRequest>) {
     for (request, obstacles) in batch.into_iter().zip(&obstacles) {
         let EndedRequest { kind, record, end_us, recording, .. } = request;
         let causes = findings.causes(&record, obstacles, end_us);
+
+        let time = Period { from_us: end_us.saturating_sub(record.ended.took_us), until_us: end_us };
+        let is_tried = |machine| obstacles.tried_machines().any(|(tried, _)| tried == machine);
+        let faults = findings.dependency_faults(&record).filter(|fault| is_tried(fault.machine));
+        let spans = fault_spans::of_request(span_id(&recording), time, faults);
+        if !spans.is_empty() {
+            exporter.request_spans(record.app.as_ref().map(|app| app.as_str()), spans);
+        }
+
         match recording {
             Recording::Sampled(span) => span.end(causes, end_us),
             Recording::Late { id, parent } => {
@@ -67,6 +77,13 @@ async fn complete(finder: &CauseFinder, batch: Vec<EndedRequest>) {
     }
 }
 
+fn span_id(recording: &Recording) -> SpanRef {
+    match recording {
+        Recording::Sampled(span) => span.id(),
+        Recording::Late { id, .. } => *id,
+    }
+}
+
 fn destination(finder: &CauseFinder, machine: MachineId) -> Option<String> {
     let cluster_view = finder.reader.load();
     let facts = &cluster_view.cluster_store;
@@ -81,10 +98,7 @@ fn destination(finder: &CauseFinder, machine: MachineId) -> Option<String> {
 fn proxy_error(request: &EndedRequest, facts: &Facts) -> Option<Event> {
     let RequestRecord { request_id, app, method, path, ended, .. } = &request.record;
     let code = ended.code.as_deref().filter(|_| request.is_reported)?;
-    let id = match &request.recording {
-        Recording::Sampled(span) => span.id(),
-        Recording::Late { id, .. } => *id,
-    };
+    let id = span_id(&request.recording);
     let text = format!("[{code}] {method} {path} ({request_id})");
     let event = Event::new(id, EventKind::ProxyError, text, request.end_us)
         .of_app(facts.app_by_name(app.as_ref()?.as_str())?.id);
