@@ -7,8 +7,8 @@ set positional-arguments := true
 static := '-Ctarget-feature=+crt-static --cfg=getrandom_backend="linux_getrandom"'
 
 # The test suites that `cargo test` leaves out, by tier. tests/layers checks that each is in one.
-ci_suites := "e2e acceptance servers sim config_memory"
-full_suites := "rigs explore soak planted"
+ci_suites := "e2e acceptance servers django_admin sim config_memory"
+full_suites := "rigs explore real_apps soak planted"
 
 [private]
 default:
@@ -78,7 +78,7 @@ test-full:
     done
     [ "${#failed[@]}" -eq 0 ] || { printf 'failed: %s\n' "${failed[@]}" >&2; exit 1; }
 
-# The slow rigs, the searches of `skein chaos explore`, the soak tests and the planted slow-down.
+# The slow rigs, the searches of `skein chaos explore`, the real apps, the soak tests and the planted slow-down.
 test-slow:
     .ci/count-tests cargo test --workspace --locked --no-fail-fast {{ prepend('--test=', full_suites) }}
 
@@ -97,6 +97,10 @@ test-scenarios:
 # The checks of histories against PostgreSQL and etcd, and `skein chaos explore` against five bugs and 20 seeds without any.
 test-explore *names:
     cargo test --workspace --locked --test explore -- --nocapture "$@"
+
+# Workloads against Rails, Django's admin, a paged API and a GraphQL server, judged by their databases. Needs root and `.ci/install full`.
+test-real-apps *names:
+    CI=true .ci/count-tests cargo test --workspace --locked --no-fail-fast --test django_admin --test real_apps -- --nocapture --test-threads 1 "$@"
 
 # Histories of the cluster store under partitions, kills, joins and removals, for so many seeds. CI runs the first.
 test-store seeds="50":
