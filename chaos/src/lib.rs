@@ -3,6 +3,7 @@
 //! A [`Scenario`] combines faults on a time line with a load and with what must hold. [`run()`] carries it out on a
 //! cluster and returns a [`RunRecord`], from which verdicts and reports are made.
 
+mod client;
 pub mod explore;
 mod millis;
 mod record;
@@ -10,6 +11,7 @@ pub mod report;
 mod run;
 mod scenario;
 mod verdict;
+mod workloads;
 
 use skein_faults as calls;
 use skein_faults as error;

@@ -10,13 +10,14 @@ use skein_model::{AppName, MachineId};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use super::client::Endpoint;
 use super::resources::{self, NodeResources};
 use super::state::RunState;
 use super::target::Targets;
-use super::{Context, RunError, cluster_store, writes};
+use super::{Context, RunError, cluster_store};
+use crate::client::Endpoint;
 use crate::record::Writes;
 use crate::scenario::{Load, Scenario};
+use crate::workloads::requests::writes;
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// How long resources may stay in use after the load. A burst of requests leaves idle connections to Machines, which a

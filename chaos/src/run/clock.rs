@@ -6,44 +6,44 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 #[derive(Debug, Clone)]
-pub(super) struct RunClock {
+pub(crate) struct RunClock {
     /// When the load began. All other times count from here.
-    pub(super) began: Instant,
+    pub(crate) began: Instant,
     /// When the load ends; `None` while that is not known.
     end: watch::Sender<Option<Duration>>,
 }
 
 impl RunClock {
-    pub(super) fn start() -> Self {
+    pub(crate) fn start() -> Self {
         Self { began: Instant::now(), end: watch::Sender::new(None) }
     }
 
-    pub(super) fn elapsed(&self) -> Duration {
+    pub(crate) fn elapsed(&self) -> Duration {
         self.began.elapsed()
     }
 
-    pub(super) fn set_end(&self, end: Option<Duration>) {
+    pub(crate) fn set_end(&self, end: Option<Duration>) {
         self.end.send_if_modified(|known| std::mem::replace(known, end) != end);
     }
 
-    pub(super) fn known_end(&self) -> Option<Duration> {
+    pub(crate) fn known_end(&self) -> Option<Duration> {
         *self.end.borrow()
     }
 
     /// Whether the load is known to be over at this time.
-    pub(super) fn is_over_at(&self, at: Duration) -> bool {
+    pub(crate) fn is_over_at(&self, at: Duration) -> bool {
         self.known_end().is_some_and(|end| end <= at)
     }
 
     /// Waits until the end of the load is known, and returns it.
-    pub(super) async fn end(&self) -> Duration {
+    pub(crate) async fn end(&self) -> Duration {
         let mut ends = self.end.subscribe();
         let end = ends.wait_for(Option::is_some).await.ok().and_then(|end| *end);
         end.expect("invariant: this clock keeps the channel open")
     }
 
     /// Sleeps until `at`. Returns `false` as soon as the load is known to be over by then.
-    pub(super) async fn reach(&self, at: Duration) -> bool {
+    pub(crate) async fn reach(&self, at: Duration) -> bool {
         let due = self.began + at;
         tokio::select! {
             biased;

@@ -12,7 +12,7 @@ use super::traffic::Explained;
 const WAIT_MS: u64 = 2_000;
 
 /// Asks why a request failed. `id` is `None` if the client got no answer.
-pub(super) async fn explain(
+pub(crate) async fn explain(
     client: Client,
     apis: Vec<String>,
     id: Option<String>,
@@ -29,7 +29,7 @@ pub(super) async fn explain(
 
 /// The record of a request as text. `apis` are asked in order, because the edge of the request may be cut off
 /// from the other nodes.
-pub(super) async fn explanation(
+pub(crate) async fn explanation(
     client: &Client,
     apis: Vec<String>,
     id: &str,
@@ -55,12 +55,12 @@ pub(super) async fn explanation(
 }
 
 /// The record of a request; `None` if its edge has lost it, or does not answer. Verdicts say how many they left out.
-pub(super) async fn record(client: &Client, id: &str) -> Option<RequestRecord> {
+pub(crate) async fn record(client: &Client, id: &str) -> Option<RequestRecord> {
     client.with_timeout(Duration::from_millis(WAIT_MS) * 2).explain(&id, WAIT_MS).await.ok()
 }
 
 /// The addresses at which the record of a request may be found. The id of a request ends with the region of its edge.
-pub(super) fn record_holders(cluster: &ClusterJson, request_id: Option<&str>) -> Vec<String> {
+pub(crate) fn record_holders(cluster: &ClusterJson, request_id: Option<&str>) -> Vec<String> {
     let region = request_id.and_then(|id| id.rsplit('-').next()).unwrap_or_default();
     let edges = cluster.nodes.iter().filter(|node| node.region.as_str() == region);
     edges.map(|node| node.api.clone()).chain([cluster.api.url.clone()]).collect()

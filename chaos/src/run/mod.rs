@@ -1,21 +1,18 @@
 //! Runs a scenario on a cluster: sends its load, injects its faults at their times, and observes.
 //!
 //! `state` holds what was observed, and changes it in synchronous functions. `agenda` decides what begins when. The
-//! other files observe and act: the main loop (`timeline`), the clients of the load (`client`, `load`), the nodes'
+//! other files observe and act: the main loop (`timeline`), the clients of the workloads (`workload`), the nodes'
 //! reports (`observe`), the faults (`inject`), the commands (`step`), and the checks after the load (`checks`).
 
 mod agenda;
-mod browser;
 mod checks;
-mod client;
-mod clock;
+pub(crate) mod clock;
 mod cluster_store;
 mod context;
 mod counts;
 mod error;
-mod explain;
+pub(crate) mod explain;
 mod inject;
-mod load;
 pub(crate) mod logs;
 mod lost_nodes;
 mod observe;
@@ -25,12 +22,11 @@ mod ready;
 mod resources;
 mod state;
 mod step;
-mod target;
+pub(crate) mod target;
 mod timeline;
 mod traces;
-mod traffic;
+pub(crate) mod traffic;
 mod workload;
-mod writes;
 
 #[cfg(test)]
 mod tests;
@@ -59,6 +55,7 @@ use crate::record::{RunRecord, TimelineEntry, TimelineEntryKind, Verdicts, Workl
 use crate::scenario::Scenario;
 use crate::units::seconds;
 use crate::verdict::judge;
+use crate::workloads::requests;
 
 /// How long a run with the user's apps waits for the nodes to agree. Nodes are slow on a busy host, which says nothing
 /// about these apps. Only nodes that never agree should fail such a run.
@@ -93,7 +90,7 @@ pub async fn run(
     let workloads =
         scenario.workloads.iter().map(|workload| WorkloadRun::set_up(workload, &targets, &client));
     let mut workloads = try_join_all(workloads).await?;
-    let clients = load::clients(&scenario.loads, &targets)?;
+    let clients = requests::clients(&scenario.loads, &targets)?;
     cluster_store::make_app(&client, &options.scratch_app).await?;
     let resources_before = resources::read(&cluster.nodes)?;
     let mut logs = counts::Logs::before_load(&cluster.nodes)?;

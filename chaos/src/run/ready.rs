@@ -5,11 +5,11 @@ use std::time::Duration;
 use skein_api_client::Client;
 use tokio::time::Instant;
 
-use super::browser::{Browser, Exchange};
 use super::error::RunError;
 use super::step::{Commands, TimeLimit};
 use super::target;
 use super::traffic::millis;
+use crate::client::{Browser, Exchange};
 use crate::scenario::{Command, Probe, Ready, ReadyRequest, Step, StepRole};
 use crate::units::seconds;
 

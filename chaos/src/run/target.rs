@@ -12,7 +12,7 @@ use skein_model::machine::{MachineConfig, MachineJson};
 use skein_model::{AppName, MachineId, NetworkId, RegionCode, sixpn};
 
 use super::RunError;
-use super::client::Endpoint;
+use crate::client::Endpoint;
 use crate::scenario::{CalledMachine, Load, Scenario};
 
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -20,19 +20,19 @@ const SAMPLE_IMAGE: &str = "skein/hello";
 
 /// What a run needs to know about the apps of its loads.
 #[derive(Debug, Default)]
-pub(super) struct Targets {
-    pub(super) endpoints: BTreeMap<(AppName, RegionCode), Endpoint>,
-    pub(super) hard_limits: BTreeMap<MachineId, Option<u32>>,
-    pub(super) machines: BTreeMap<AppName, Vec<MachineId>>,
+pub(crate) struct Targets {
+    pub(crate) endpoints: BTreeMap<(AppName, RegionCode), Endpoint>,
+    pub(crate) hard_limits: BTreeMap<MachineId, Option<u32>>,
+    pub(crate) machines: BTreeMap<AppName, Vec<MachineId>>,
     /// The private network of each app.
-    pub(super) networks: BTreeMap<AppName, NetworkId>,
+    pub(crate) networks: BTreeMap<AppName, NetworkId>,
     /// The private addresses of the Machines that loads call.
-    pub(super) called: BTreeMap<CalledMachine, Ipv6Addr>,
+    pub(crate) called: BTreeMap<CalledMachine, Ipv6Addr>,
 }
 
 impl Targets {
     /// Lists the Machines of the apps that get writes again, since a step may have replaced them.
-    pub(super) async fn update_machines(&mut self, client: &Client, loads: &[Load]) -> Result<(), RunError> {
+    pub(crate) async fn update_machines(&mut self, client: &Client, loads: &[Load]) -> Result<(), RunError> {
         for load in loads.iter().filter(|load| !load.is_idempotent()) {
             let Some(list) = client.with_timeout(TIMEOUT).machines(&load.app).optional().await? else {
                 continue;
@@ -44,20 +44,20 @@ impl Targets {
     }
 
     /// The app that a load calls, if it is in the same private network as the app of the load.
-    pub(super) fn reachable_callee<'l>(&self, load: &'l Load) -> Option<&'l AppName> {
+    pub(crate) fn reachable_callee<'l>(&self, load: &'l Load) -> Option<&'l AppName> {
         let called = &load.calls.as_ref()?.app;
         (self.networks.get(called)? == self.networks.get(&load.app)?).then_some(called)
     }
 }
 
 /// Asks the cluster about the apps of the loads and workloads.
-pub(super) async fn find(client: &Client, scenario: &Scenario) -> Result<Targets, RunError> {
+pub(crate) async fn find(client: &Client, scenario: &Scenario) -> Result<Targets, RunError> {
     let calls: Vec<&CalledMachine> = scenario.loads.iter().filter_map(|load| load.calls.as_ref()).collect();
     find_apps(client, &Vec::from_iter(scenario.clients()), &calls).await
 }
 
 /// Asks the cluster about apps that get requests from these regions, and about the Machines that they call.
-pub(super) async fn find_apps(
+pub(crate) async fn find_apps(
     client: &Client,
     clients: &[(&AppName, &[RegionCode])],
     calls: &[&CalledMachine],
@@ -117,7 +117,7 @@ pub(super) async fn find_apps(
 }
 
 /// Whether any Machine of the cluster runs something else than the sample app.
-pub(super) async fn has_own_apps(client: &Client) -> Result<bool, RunError> {
+pub(crate) async fn has_own_apps(client: &Client) -> Result<bool, RunError> {
     let client = client.with_timeout(TIMEOUT);
     let apps: BTreeSet<AppName> =
         client.seen_machines().await?.into_iter().filter_map(|machine| machine.app).collect();

@@ -14,7 +14,8 @@ use skein_model::region::Regions;
 use skein_model::{MachineId, NodeNumber};
 
 use super::state::RunState;
-use super::traffic::{Finished, Problem};
+use super::traffic::Finished;
+use crate::client::Problem;
 use crate::node_metrics::NodeMetrics;
 use crate::observation::{NodeReport, Observation};
 use crate::record::{Outcome, RunRecord, Verdicts};

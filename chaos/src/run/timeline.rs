@@ -14,8 +14,6 @@ use tokio::task::{JoinError, JoinSet};
 use tokio::time::Instant;
 
 use super::agenda::{Agenda, Due, EntryId, Planned};
-use super::client::Client;
-use super::load::{self, Schedule};
 use super::pace::Pace;
 use super::state::RunState;
 use super::step::TimeLimit;
@@ -25,6 +23,7 @@ use super::{Context, RunProgress, explain, inject, observe, step};
 use crate::fault::ActiveJson;
 use crate::record::TimelineEntry;
 use crate::scenario::{Load, Step, TimedFault};
+use crate::workloads::requests::{self, Schedule, Sender};
 
 /// The results of tasks, which change the state of the run. The indexes are those of the record.
 enum Event {
@@ -40,7 +39,7 @@ enum Event {
 pub(super) async fn play(
     context: &Context<'_>,
     workloads: &mut [WorkloadRun<'_>],
-    clients: Vec<Vec<Arc<Client>>>,
+    clients: Vec<Vec<Arc<Sender>>>,
     state: &mut RunState,
     display: &mut dyn FnMut(RunProgress),
 ) {
@@ -119,7 +118,7 @@ struct Timeline<'a> {
     context: &'a Context<'a>,
     agenda: Agenda<'a>,
     /// The clients of each load that has not begun.
-    clients: Vec<Vec<Arc<Client>>>,
+    clients: Vec<Vec<Arc<Sender>>>,
     /// Takes each request of a load that has ended.
     requests: mpsc::Sender<Finished>,
     unfinished_loads: usize,
@@ -129,7 +128,7 @@ struct Timeline<'a> {
 impl<'a> Timeline<'a> {
     fn new(
         context: &'a Context<'a>,
-        clients: Vec<Vec<Arc<Client>>>,
+        clients: Vec<Vec<Arc<Sender>>>,
         requests: mpsc::Sender<Finished>,
     ) -> Self {
         let agenda = Agenda::new(context.scenario);
@@ -201,7 +200,7 @@ impl<'a> Timeline<'a> {
         let api = (!load.expect.served_from.is_empty()).then(|| client.clone());
 
         let id = due.id;
-        let sending = load::send_all(clients, schedule, random, api, self.requests.clone());
+        let sending = requests::send_all(clients, schedule, random, api, self.requests.clone());
         self.tasks.spawn(async move {
             sending.await;
             Event::LoadEnded(id)

@@ -6,6 +6,7 @@ use std::time::Duration;
 use hdrhistogram::Histogram;
 use skein_model::{AppName, MachineId, RegionCode};
 
+use crate::client::Problem;
 use crate::record::{Failure, FailureKind, Outage, RequestGroup, Second, Traffic};
 use crate::scenario::Expect;
 
@@ -18,30 +19,30 @@ const MAX_WRITES: usize = 200_000;
 
 /// A request whose client has an answer, or has given up.
 #[derive(Debug, Clone, PartialEq)]
-pub(super) struct Finished {
+pub(crate) struct Finished {
     /// The index of its load.
-    pub(super) load: usize,
+    pub(crate) load: usize,
     /// The status of the answer, if that was complete.
-    pub(super) status: Option<u16>,
+    pub(crate) status: Option<u16>,
     /// The Machine that answered, if it was looked up.
-    pub(super) machine: Option<MachineId>,
-    pub(super) app: AppName,
+    pub(crate) machine: Option<MachineId>,
+    pub(crate) app: AppName,
     /// The method and the path.
-    pub(super) request: String,
+    pub(crate) request: String,
     /// Whether the app has to list the request among its executed writes if it succeeds.
-    pub(super) is_write: bool,
+    pub(crate) is_write: bool,
     /// The region of the client.
-    pub(super) from: RegionCode,
+    pub(crate) from: RegionCode,
     /// When the request was due, since the run began.
-    pub(super) due: Duration,
+    pub(crate) due: Duration,
     /// The time from `due` to the end of the answer.
-    pub(super) took: Duration,
+    pub(crate) took: Duration,
     /// How often the client sent it.
-    pub(super) attempts: u32,
-    pub(super) request_id: Option<String>,
+    pub(crate) attempts: u32,
+    pub(crate) request_id: Option<String>,
     /// The app that answered, as the sample app reports it.
-    pub(super) answering_app: Option<String>,
-    pub(super) result: Result<(), Problem>,
+    pub(crate) answering_app: Option<String>,
+    pub(crate) result: Result<(), Problem>,
 }
 
 impl Finished {
@@ -62,31 +63,22 @@ impl Finished {
     }
 }
 
-/// What the client of a failed request saw.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Problem {
-    /// The problem, without details that differ between requests.
-    pub(super) text: String,
-    /// The code of an answer that the proxy made.
-    pub(super) code: Option<String>,
-}
-
 /// A failed request that should be explained.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct FailureRef {
+pub(crate) struct FailureRef {
     kind: usize,
     example: usize,
-    pub(super) request_id: Option<String>,
-    pub(super) code: Option<String>,
+    pub(crate) request_id: Option<String>,
+    pub(crate) code: Option<String>,
 }
 
 /// What the cluster knows of a failed request.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub(super) struct Explained {
-    pub(super) lines: Vec<String>,
-    pub(super) code: Option<String>,
+pub(crate) struct Explained {
+    pub(crate) lines: Vec<String>,
+    pub(crate) code: Option<String>,
     /// Whether the edge that had the record may be gone.
-    pub(super) edge_is_lost: bool,
+    pub(crate) edge_is_lost: bool,
 }
 
 /// The times until answers were complete, from which percentiles are read.
@@ -120,7 +112,7 @@ struct SecondLog {
 
 /// The requests so far.
 #[derive(Debug, Default)]
-pub(super) struct TrafficLog {
+pub(crate) struct TrafficLog {
     sent: u64,
     failed: u64,
     resent: u64,
@@ -142,17 +134,17 @@ pub(super) struct TrafficLog {
 
 impl TrafficLog {
     /// Begins a new outage, which ends with the last request that fails before the next disturbance.
-    pub(super) fn on_disturbance(&mut self, at: Duration, after: String) {
+    pub(crate) fn on_disturbance(&mut self, at: Duration, after: String) {
         self.outages.push(Outage { after, at_ms: millis(at), failed: 0, lasted_ms: 0, last: None });
     }
 
     /// Notes the region in which a request was answered.
-    pub(super) fn on_served(&mut self, finished: &Finished, region: RegionCode) {
+    pub(crate) fn on_served(&mut self, finished: &Finished, region: RegionCode) {
         finished.add_to(&mut self.regions, region.to_string());
     }
 
     /// Adds a request. Returns a reference if it failed and should be explained.
-    pub(super) fn on_request(&mut self, finished: Finished) -> Option<FailureRef> {
+    pub(crate) fn on_request(&mut self, finished: Finished) -> Option<FailureRef> {
         self.sent += 1;
         self.resent += u64::from(finished.attempts > 1);
         let index = finished.due.as_secs() as usize;
@@ -252,7 +244,7 @@ impl TrafficLog {
         Some(FailureRef { kind, example, request_id: finished.request_id, code })
     }
 
-    pub(super) fn on_explained(&mut self, request: &FailureRef, lines: Vec<String>) {
+    pub(crate) fn on_explained(&mut self, request: &FailureRef, lines: Vec<String>) {
         let kind = self.kinds.get_mut(request.kind);
         if let Some(example) = kind.and_then(|kind| kind.examples.get_mut(request.example)) {
             example.explanation = lines;
@@ -260,12 +252,12 @@ impl TrafficLog {
     }
 
     /// The ids of the writes that an app has confirmed.
-    pub(super) fn acknowledged_by(&self, app: &AppName) -> BTreeSet<String> {
+    pub(crate) fn acknowledged_by(&self, app: &AppName) -> BTreeSet<String> {
         self.acknowledged.iter().filter(|(by, _)| by == app).map(|(_, id)| id.clone()).collect()
     }
 
     /// Shows an operation of a workload in the live display, with its time if it was done.
-    pub(super) fn on_operation(&mut self, took: Option<Duration>) {
+    pub(crate) fn on_operation(&mut self, took: Option<Duration>) {
         self.recent.sent += 1;
         match took {
             Some(took) => self.recent.latencies.add(took),
@@ -274,12 +266,12 @@ impl TrafficLog {
     }
 
     /// The requests that finished since the last call.
-    pub(super) fn take_recent(&mut self) -> Second {
+    pub(crate) fn take_recent(&mut self) -> Second {
         std::mem::take(&mut self.recent).second()
     }
 
     /// The result. `length` is the duration of the load.
-    pub(super) fn into_traffic(mut self, length: Duration, expect: &Expect) -> Traffic {
+    pub(crate) fn into_traffic(mut self, length: Duration, expect: &Expect) -> Traffic {
         // A second without requests belongs to the result.
         self.by_due.resize_with(self.by_due.len().max(length.as_secs() as usize), SecondLog::default);
         self.kinds.sort_by_key(|kind| std::cmp::Reverse(kind.count));
@@ -320,7 +312,7 @@ impl SecondLog {
 }
 
 /// The whole milliseconds of a time.
-pub(super) fn millis(time: Duration) -> u64 {
+pub(crate) fn millis(time: Duration) -> u64 {
     time.as_millis() as u64
 }
 

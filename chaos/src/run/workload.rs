@@ -15,10 +15,10 @@ use skein_model::{MachineId, Random as _, RegionCode};
 use tokio::time::Instant;
 
 use self::recorder::{Log, Recorder};
-use super::browser::{Browser, Exchange};
 use super::clock::RunClock;
 use super::error::RunError;
 use super::target::Targets;
+use crate::client::{Browser, Exchange};
 use crate::record::{Analysis, WorkloadRecord};
 use crate::scenario::{Workload, WorkloadKind};
 

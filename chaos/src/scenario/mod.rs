@@ -16,10 +16,10 @@ mod order;
 mod parse;
 mod ready;
 mod replace;
+mod request;
 mod step;
 mod surroundings;
 mod table;
-mod template;
 mod timing;
 mod types;
 mod value;
@@ -35,7 +35,6 @@ pub(crate) use order::{Released, Waits};
 pub(crate) use parse::AFTER_LAST_FAULT;
 pub use parse::{MAX_FILE_BYTES, parse, parse_in};
 pub use surroundings::{AppFile, FileError, ProjectFiles, Surroundings};
-pub(crate) use template::{RequestTemplate, Source, Variables};
 pub use types::{
     AppSpec, CalledMachine, ClusterSpec, Command, DeployOptions, Load, Probe, Ready, ReadyRequest,
     SAMPLE_APP, Scenario, StandIn, Step, StepRole, TimedFault, WritesPlace,

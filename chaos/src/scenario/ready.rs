@@ -6,9 +6,8 @@ use skein_model::{AppName, RegionCode};
 
 use super::surroundings::Surroundings;
 use super::table::Table;
-use super::template::RequestTemplate;
 use super::types::{Probe, Ready, ReadyRequest};
-use super::{step, value};
+use super::{request, step, value};
 
 /// The default of [`Ready::within`]. A database cluster needs up to a minute to form.
 const WITHIN: Duration = Duration::from_secs(120);
@@ -43,7 +42,7 @@ fn read_request(
     default_app: Option<&AppName>,
     regions: &[RegionCode],
 ) -> Option<ReadyRequest> {
-    let template = fields.optional("request", RequestTemplate::read);
+    let template = fields.optional("request", request::read);
     let app = fields.optional("app", value::parsed).or_else(|| default_app.cloned());
     let from = fields.optional("from", |value| value::one_or_more(value, value::region));
     let from = from.unwrap_or_else(|| regions.to_vec());

@@ -11,8 +11,8 @@ use skein_testbed::NodeSpec;
 use super::expect::Expect;
 use super::order::Order;
 use super::surroundings::AppFile;
-use super::template::RequestTemplate;
 use super::workload::Workload;
+use crate::client::RequestTemplate;
 use crate::fault::Fault;
 
 /// The app that a scenario uses when it describes none: Skein's sample app.

@@ -8,8 +8,8 @@ use serde::{Deserialize, Serialize};
 use skein_model::{AppName, RegionCode};
 
 use super::table::Table;
-use super::template::{self, RequestTemplate, Source, Template};
-use super::value;
+use super::{request, value};
+use crate::client::{RequestTemplate, Source, Template};
 use crate::millis;
 
 /// The most operations that the rate of a workload may come to.
@@ -94,17 +94,16 @@ pub(super) fn read(
         fields.optional("from", |value| value::one_or_more(value, value::region)).unwrap_or(regions.to_vec());
     let clients = fields.optional("clients", |value| value::count_between(value, 1, 100)).unwrap_or(CLIENTS);
     let keys = fields.optional("keys", keys);
-    let headers = fields.optional("headers", template::headers).unwrap_or_default();
-    let setup = fields
-        .optional("setup", |value| value::one_or_more(value, RequestTemplate::read))
-        .unwrap_or_default();
+    let headers = fields.optional("headers", request::headers).unwrap_or_default();
+    let setup =
+        fields.optional("setup", |value| value::one_or_more(value, request::read)).unwrap_or_default();
     let write = fields.required(
         "write",
         "how a value is written, such as 'POST /orders item={value}'",
-        RequestTemplate::read,
+        request::read,
     );
-    let read = fields.optional("read", RequestTemplate::read);
-    let list = fields.optional("list", RequestTemplate::read);
+    let read = fields.optional("read", request::read);
+    let list = fields.optional("list", request::read);
     let id = fields.optional("id", |value| Ok(vec![Source::new(&value::sentence(value)?)]));
     let id = id.unwrap_or(vec![Source::new("id"), Source::Location]);
     let pattern = fields.optional("pattern", pattern);

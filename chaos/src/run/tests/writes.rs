@@ -3,9 +3,9 @@
 use tokio::task::JoinSet;
 
 use super::*;
+use crate::client::Endpoint;
 use crate::record::Writes;
 use crate::run::checks::check_writes;
-use crate::run::client::Endpoint;
 use crate::run::target::Targets;
 use crate::run::traffic::TrafficLog;
 

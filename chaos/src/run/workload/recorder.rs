@@ -11,10 +11,10 @@ use tokio::time::Instant;
 
 use super::outcome::{self, Handling};
 use super::values::Values;
+use crate::client::{Browser, Exchange, RequestTemplate, Response};
 use crate::record::OperationRecord;
-use crate::run::browser::{Answer, Browser, Exchange};
 use crate::run::explain;
-use crate::scenario::{RequestTemplate, Workload};
+use crate::scenario::Workload;
 
 /// All clients of a workload run in one task, and share this.
 pub(super) struct Recorder<'a> {
@@ -115,7 +115,7 @@ impl<'a> Recorder<'a> {
     }
 
     /// Returns the outcome, and puts the result of a read into its action.
-    fn interpret(&self, action: &mut Action, answer: &Answer) -> Outcome {
+    fn interpret(&self, action: &mut Action, answer: &Response) -> Outcome {
         if answer.is_of_proxy() {
             return Outcome::Unknown;
         }
@@ -133,7 +133,7 @@ impl<'a> Recorder<'a> {
     }
 
     /// Notes the item of an acknowledged write. Returns `false` for a read, and if the id is missing.
-    fn note_item(&self, log: &mut Log, action: &Action, answer: &Answer) -> bool {
+    fn note_item(&self, log: &mut Log, action: &Action, answer: &Response) -> bool {
         let Action::Write { value, .. } = action else { return false };
         let needs_id = self.workload.read.as_ref().is_some_and(|read| read.uses("id"));
         let id = if needs_id {

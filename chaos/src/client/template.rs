@@ -1,12 +1,12 @@
-//! The requests of a workload, with variables such as `{value}`.
+//! Requests with variables such as `{value}`.
 
 use std::collections::BTreeMap;
 
-use fly_toml::fields::{Node, Value};
-use http::{HeaderName, HeaderValue, Method, Request};
+use bytes::Bytes;
+use http::{Method, Request};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
-use super::value;
+use super::Source;
 
 /// All but the unreserved characters of RFC 3986.
 const ESCAPED_IN_URL: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
@@ -31,7 +31,7 @@ fn split_name(text: &str) -> Option<(&str, &str)> {
 }
 
 impl Template {
-    pub(super) fn new(mut text: &str) -> Self {
+    pub(crate) fn new(mut text: &str) -> Self {
         let mut parts = Vec::new();
         while let Some((before, after)) = text.split_once('{') {
             let doubled = after.strip_prefix('{').and_then(split_name);
@@ -48,7 +48,7 @@ impl Template {
         Self(parts)
     }
 
-    pub(super) fn variables(&self) -> impl Iterator<Item = &str> {
+    pub(crate) fn variables(&self) -> impl Iterator<Item = &str> {
         self.0.iter().filter_map(|part| match part {
             Part::Variable(name) => Some(name.as_str()),
             Part::Text(_) => None,
@@ -74,31 +74,13 @@ fn escape_in_json(text: &str) -> String {
     quoted[1..quoted.len() - 1].to_owned()
 }
 
-/// Where a value is taken from in an answer.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Source {
-    /// The last segment of the path in `Location`.
-    Location,
-    /// The field at this JSON pointer.
-    Json(String),
-}
-
-impl Source {
-    pub(super) fn new(text: &str) -> Self {
-        match text {
-            _ if text.eq_ignore_ascii_case("location") => Self::Location,
-            _ if text.starts_with('/') => Self::Json(text.to_owned()),
-            _ => Self::Json(format!("/{}", text.trim_start_matches(['$', '.']).replace('.', "/"))),
-        }
-    }
-}
-
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct RequestTemplate {
     pub(crate) method: Method,
     path: Template,
-    pub(super) headers: BTreeMap<String, Template>,
+    pub(crate) headers: BTreeMap<String, Template>,
     body: Template,
+    guesses_content_type: bool,
     /// The variables that a request for set-up takes from its answer.
     pub(crate) save: BTreeMap<String, Source>,
 }
@@ -117,42 +99,27 @@ impl std::fmt::Display for RequestTemplate {
     }
 }
 
-/// Reads a table of headers. Their names become lower case.
-pub(super) fn headers(value: &Node) -> Result<BTreeMap<String, Template>, String> {
-    let header = |(name, text): (String, String)| {
-        let name: HeaderName = name.parse().map_err(|_| format!("{name:?} is not a valid header name"))?;
-        HeaderValue::from_str(&text).map_err(|_| format!("{text:?} can't be sent in a header"))?;
-        Ok((name.to_string(), Template::new(&text)))
-    };
-    value::texts(value)?.into_iter().map(header).collect()
-}
-
 impl RequestTemplate {
-    /// Reads `"POST /path body"`, or a table with that line as `request`, and `headers` or `save`.
-    pub(super) fn read(value: &Node) -> Result<Self, String> {
-        let Value::Table(table) = &value.value else { return Self::of_line(&value::text(value)?) };
-        let line = table.iter().find(|(key, _)| key.name == "request");
-        let (_, line) = line.ok_or("has no `request`: write for example { request = \"GET /orders\" }")?;
-        let mut request = Self::of_line(&value::text(line)?)?;
-        for (key, value) in table.iter() {
-            match key.name.as_str() {
-                "request" => {}
-                "headers" => request.headers = headers(value)?,
-                "save" => {
-                    request.save = value::texts(value)?
-                        .into_iter()
-                        .map(|(name, text)| (name, Source::new(&text)))
-                        .collect()
-                }
-                other => {
-                    return Err(format!("has the unknown field {other:?}; there are request, headers, save"));
-                }
-            }
+    /// A request without variables, and without any header that it does not name.
+    pub(crate) fn literal(
+        method: Method,
+        path: &str,
+        headers: &BTreeMap<String, String>,
+        body: &str,
+    ) -> Self {
+        let text = |text: &str| Template(vec![Part::Text(text.to_owned())]);
+        Self {
+            method,
+            path: text(path),
+            headers: headers.iter().map(|(name, value)| (name.to_lowercase(), text(value))).collect(),
+            body: text(body),
+            guesses_content_type: false,
+            save: BTreeMap::new(),
         }
-        Ok(request)
     }
 
-    fn of_line(line: &str) -> Result<Self, String> {
+    /// Reads a method, a path and any body.
+    pub(crate) fn of_line(line: &str) -> Result<Self, String> {
         let form = || {
             format!(
                 "{line:?} is no request: write a method, a path and any body, such as \"PUT /notes/1 text={{value}}\""
@@ -166,11 +133,12 @@ impl RequestTemplate {
             path: Template::new(path),
             headers: BTreeMap::new(),
             body: Template::new(body.trim_start()),
+            guesses_content_type: true,
             save: BTreeMap::new(),
         };
         let is_valid = path.starts_with('/')
             && request.method != Method::CONNECT
-            && request.fill("", &Variables::new()).is_ok();
+            && request.fill(&Variables::new()).is_ok();
         if is_valid { Ok(request) } else { Err(form()) }
     }
 
@@ -182,40 +150,43 @@ impl RequestTemplate {
         self.variables().any(|variable| variable == name)
     }
 
-    /// Makes a request to `origin`. Each value is escaped for its place.
-    pub(crate) fn fill(&self, origin: &str, variables: &Variables) -> http::Result<Request<String>> {
-        let mut request = Request::builder()
-            .method(&self.method)
-            .uri(format!("{origin}{}", self.path.fill(variables, escape_in_url)));
+    /// Makes a request whose URI is a path. Each value is escaped for its place.
+    pub(crate) fn fill(&self, variables: &Variables) -> http::Result<Request<Bytes>> {
         let mut headers: BTreeMap<&str, String> = self
             .headers
             .iter()
             .map(|(name, value)| (name.as_str(), value.fill(variables, str::to_owned)))
             .collect();
         let outline = self.body.fill(variables, |_| "0".to_owned());
-        let mut body = String::new();
-        if !outline.is_empty() {
-            let guess = if outline.starts_with(['{', '[']) {
-                "application/json"
-            } else if outline.contains('=') {
-                FORM
-            } else {
-                "text/plain"
-            };
-            let content_type = headers.entry("content-type").or_insert(guess.to_owned()).to_lowercase();
-            let escape = if content_type.contains("json") {
-                escape_in_json
-            } else if content_type.starts_with(FORM) {
-                escape_in_url
-            } else {
-                str::to_owned
-            };
-            body = self.body.fill(variables, escape);
+        if self.guesses_content_type && !outline.is_empty() {
+            headers.entry("content-type").or_insert(guess_content_type(&outline).to_owned());
         }
+
+        let content_type = headers.get("content-type").map(|text| text.to_lowercase()).unwrap_or_default();
+        let escape = if content_type.contains("json") {
+            escape_in_json
+        } else if content_type.starts_with(FORM) {
+            escape_in_url
+        } else {
+            str::to_owned
+        };
+
+        let mut request =
+            Request::builder().method(&self.method).uri(self.path.fill(variables, escape_in_url));
         for (name, value) in headers {
             request = request.header(name, value);
         }
-        request.body(body)
+        request.body(self.body.fill(variables, escape).into())
+    }
+}
+
+fn guess_content_type(body: &str) -> &'static str {
+    if body.starts_with(['{', '[']) {
+        "application/json"
+    } else if body.contains('=') {
+        FORM
+    } else {
+        "text/plain"
     }
 }
 
@@ -226,7 +197,7 @@ mod tests {
     #[test]
     fn value_from_an_answer_stays_text_in_paths_forms_and_json() {
         let variables = Variables::from([("id".to_owned(), "a/\"&b".to_owned())]);
-        let filled = |line: &str| RequestTemplate::of_line(line).unwrap().fill("", &variables).unwrap();
+        let filled = |line: &str| RequestTemplate::of_line(line).unwrap().fill(&variables).unwrap();
         let json = filled(r#"post /a/{id} {"a":{"id":"{id}"},"query":"{{id}}"}"#);
         assert_eq!(json.uri(), "/a/a%2F%22%26b");
         assert_eq!(json.headers()["content-type"], "application/json");

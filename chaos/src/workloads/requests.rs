@@ -1,4 +1,7 @@
-//! Sends requests at a steady rate, however long the answers take.
+//! A load: one request at a steady rate, however long the answers take.
+
+mod sender;
+pub(crate) mod writes;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,11 +11,11 @@ use skein_model::random::Seed;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
-use super::client::Client;
-use super::clock::RunClock;
-use super::target::Targets;
-use super::traffic::Finished;
-use super::{RunError, explain};
+pub(crate) use self::sender::Sender;
+use crate::run::clock::RunClock;
+use crate::run::target::Targets;
+use crate::run::traffic::Finished;
+use crate::run::{RunError, explain};
 use crate::scenario::Load;
 
 /// The maximum number of requests of a load that wait for an answer. Further ones count as failed.
@@ -20,29 +23,29 @@ const MAX_WAITING: usize = 5_000;
 
 /// When the requests of a load are sent.
 #[derive(Debug, Clone)]
-pub(super) struct Schedule {
+pub(crate) struct Schedule {
     /// The index of the load.
-    pub(super) load: usize,
-    pub(super) clock: RunClock,
-    pub(super) rate: f64,
-    pub(super) start: Duration,
+    pub(crate) load: usize,
+    pub(crate) clock: RunClock,
+    pub(crate) rate: f64,
+    pub(crate) start: Duration,
     /// `None` if it lasts as long as the run.
-    pub(super) end: Option<Duration>,
+    pub(crate) end: Option<Duration>,
 }
 
 /// Sets up the clients of each load, in order, one for each of its regions.
 ///
 /// # Errors
 /// [`RunError::NoService`] if an app can't be reached from a region, or [`RunError::Client`].
-pub(super) fn clients(loads: &[Load], targets: &Targets) -> Result<Vec<Vec<Arc<Client>>>, RunError> {
-    let clients_of = |load: &Load| -> Result<Vec<Arc<Client>>, RunError> {
+pub(crate) fn clients(loads: &[Load], targets: &Targets) -> Result<Vec<Vec<Arc<Sender>>>, RunError> {
+    let clients_of = |load: &Load| -> Result<Vec<Arc<Sender>>, RunError> {
         let called_address = load.calls.as_ref().and_then(|called| targets.called.get(called));
         let path = called_address.map_or_else(|| load.path.clone(), |address| format!("/call?to={address}"));
         let load = &Load { path, ..load.clone() };
         let clients = load.from.iter().map(|region| {
             let endpoint = targets.endpoints.get(&(load.app.clone(), *region));
             let endpoint = endpoint.ok_or_else(|| RunError::NoService { app: load.app.clone() })?;
-            let client = Client::new(load, *region, endpoint.clone()).map_err(RunError::Client)?;
+            let client = Sender::new(load, *region, endpoint.clone())?;
             Ok(Arc::new(client.with_callee(targets.reachable_callee(load).cloned())))
         });
         clients.collect()
@@ -52,8 +55,8 @@ pub(super) fn clients(loads: &[Load], targets: &Targets) -> Result<Vec<Vec<Arc<C
 
 /// Sends the requests of a load, and returns when all have ended. Each is sent at a random moment of its own
 /// interval, by a random one of the clients. With `api`, the Machine of each answer is looked up.
-pub(super) async fn send_all(
-    clients: Vec<Arc<Client>>,
+pub(crate) async fn send_all(
+    clients: Vec<Arc<Sender>>,
     schedule: Schedule,
     mut random: Seed,
     api: Option<skein_api_client::Client>,

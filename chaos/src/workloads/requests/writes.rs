@@ -8,27 +8,27 @@ use skein_model::{MachineId, RequestId};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use super::client::{Client, Endpoint};
-use super::traffic::Problem;
+use super::Sender;
+use crate::client::{Endpoint, Problem};
 use crate::record::Writes;
 use crate::scenario::Load;
 
 /// The path at which an app lists the ids of the writes that it executed.
 const PATH: &str = "/writes";
 /// How long a Machine is asked again after all faults are healed.
-pub(super) const TIMEOUT: Duration = Duration::from_secs(15);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(15);
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 /// The pause between two questions to a Machine.
 const PAUSE: Duration = Duration::from_millis(250);
 
 /// The ids of the executed writes, by Machine.
-pub(super) type Executed = BTreeMap<MachineId, Vec<String>>;
+pub(crate) type Executed = BTreeMap<MachineId, Vec<String>>;
 
 /// Asks each Machine for the writes that it executed, for up to `timeout`.
 ///
 /// # Errors
 /// Which Machine does not list them, and why.
-pub(super) async fn fetch_executed(
+pub(crate) async fn fetch_executed(
     load: &Load,
     endpoint: &Endpoint,
     machines: &[MachineId],
@@ -47,7 +47,7 @@ pub(super) async fn fetch_executed(
             timeout: ANSWER_TIMEOUT,
             ..load.clone()
         };
-        let client = Client::new(&load, load.from[0], endpoint.clone())?;
+        let client = Sender::new(&load, load.from[0], endpoint.clone()).map_err(|error| error.to_string())?;
         questions.spawn(async move {
             let answer = fetch_ids(&client, deadline).await;
             answer.map(|ids| (machine, ids)).map_err(|problem| {
@@ -59,7 +59,7 @@ pub(super) async fn fetch_executed(
 }
 
 /// Asks a Machine until it lists its writes, or until the deadline.
-async fn fetch_ids(client: &Client, deadline: Instant) -> Result<Vec<String>, Problem> {
+async fn fetch_ids(client: &Sender, deadline: Instant) -> Result<Vec<String>, Problem> {
     loop {
         match client.json().await {
             Err(_) if Instant::now() < deadline => tokio::time::sleep(PAUSE).await,
@@ -72,7 +72,7 @@ async fn fetch_ids(client: &Client, deadline: Instant) -> Result<Vec<String>, Pr
 ///
 /// Machines that share a database, or have replicas of one, list the same writes. Two lists are taken for one store if
 /// most of the shorter one is in the other. A write then counts as often as one Machine lists it.
-pub(super) fn by_store(executed: Executed, acknowledged: &BTreeSet<String>, began_ms: u64) -> Executed {
+pub(crate) fn by_store(executed: Executed, acknowledged: &BTreeSet<String>, began_ms: u64) -> Executed {
     let is_of_run = |id: &String| {
         acknowledged.contains(id)
             || id.parse::<RequestId>().is_ok_and(|id| id.ulid.timestamp_ms() >= began_ms)
@@ -98,7 +98,7 @@ pub(super) fn by_store(executed: Executed, acknowledged: &BTreeSet<String>, bega
 
 /// Sums up the writes, and returns a verdict on each with the id of its request. `acknowledged` has the ids of the
 /// writes that the app has confirmed.
-pub(super) fn compare(
+pub(crate) fn compare(
     acknowledged: &BTreeSet<String>,
     executed: &Executed,
 ) -> (Writes, Vec<(String, Verdict)>) {

@@ -1,0 +1,3 @@
+//! What clients do during a run, in one module for each kind.
+
+pub(crate) mod requests;
