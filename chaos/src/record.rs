@@ -12,6 +12,7 @@ use skein_model::{AppName, MachineId, NodeName, RegionCode, TraceId};
 
 pub use self::finding::{Answer, Finding, Outcome, ProofStep, Verdicts};
 pub use self::log::{LogEntry, RunLogs};
+pub(crate) use self::workload::operations;
 pub use self::workload::{Analysis, OperationRecord, WorkloadRecord};
 use crate::scenario::{Expect, StepRole};
 

@@ -1,3 +1,133 @@
 //! What clients do during a run, in one module for each kind.
+//!
+//! `requests` is the `[[load]]` of a scenario, which keeps no history. Each `[[workload]]` has a [`Kind`], which decides
+//! what its clients ask for and how their history is checked. A kind does no I/O; `run::workload` sends the requests.
 
+mod register;
 pub(crate) mod requests;
+mod set;
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::ops::Deref;
+
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use skein_consistency::{Action, Anomalies, Operation, Value};
+use skein_model::random::Seed;
+
+use crate::scenario::Workload;
+
+/// The kinds that a scenario can name.
+const KINDS: &[&dyn Kind] = &[&set::Set, &register::Register];
+
+/// The rules of one kind of workload.
+pub trait Kind: Sync {
+    /// Its name in scenarios and records.
+    fn name(&self) -> &'static str;
+
+    /// The variables of `write`, beside those of each request.
+    fn write_variables(&self) -> &'static [&'static str];
+
+    /// The same for `read`.
+    fn read_variables(&self) -> &'static [&'static str];
+
+    /// What a workload of this kind must not combine.
+    fn restrictions(&self, workload: &Workload) -> Vec<Restriction>;
+
+    /// Whether a write destroys the earlier value of its key.
+    fn overwrites(&self) -> bool;
+
+    /// What a client does next. `own_write` is its last operation, if that was an acknowledged write.
+    fn next_action(
+        &self,
+        workload: &Workload,
+        ledger: &mut Ledger,
+        own_write: Option<Written>,
+        rng: &mut Seed,
+    ) -> Action;
+
+    /// The reads that show all data.
+    fn final_reads(&self, workload: &Workload, ledger: &Ledger) -> Vec<Action>;
+
+    fn check(&self, history: &[Operation]) -> Anomalies;
+
+    /// The words after the number of lost writes, out of so many acknowledged ones.
+    fn describe_loss(&self, acknowledged: usize) -> String;
+}
+
+/// A rule for the keys of a `[[workload]]`.
+pub struct Restriction {
+    pub(crate) is_broken: bool,
+    /// The key at which `problem` is reported.
+    pub(crate) key: &'static str,
+    pub(crate) problem: &'static str,
+}
+
+#[derive(Debug, Clone, Copy)]
+pub struct Written {
+    pub(crate) key: u32,
+    pub(crate) value: Value,
+}
+
+/// What the clients of a workload have written so far.
+#[derive(Debug, Default)]
+pub struct Ledger {
+    last_value: Value,
+    /// The acknowledged items that `read` can ask for, with their ids if it needs them.
+    pub(crate) readable: BTreeMap<Value, String>,
+}
+
+impl Ledger {
+    /// A write of a value that no other write has.
+    pub(crate) fn new_write(&mut self, key: u32) -> Action {
+        self.last_value += 1;
+        Action::Write { key, value: self.last_value }
+    }
+}
+
+/// One of the kinds, which is stored by its name.
+#[derive(Clone, Copy)]
+pub struct WorkloadKind(&'static dyn Kind);
+
+impl WorkloadKind {
+    pub(crate) fn names() -> Vec<&'static str> {
+        KINDS.iter().map(|kind| kind.name()).collect()
+    }
+
+    pub(crate) fn named(name: &str) -> Option<Self> {
+        KINDS.iter().find(|kind| kind.name() == name).map(|kind| Self(*kind))
+    }
+}
+
+impl Deref for WorkloadKind {
+    type Target = dyn Kind;
+
+    fn deref(&self) -> &Self::Target {
+        self.0
+    }
+}
+
+impl fmt::Debug for WorkloadKind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.name())
+    }
+}
+
+impl PartialEq for WorkloadKind {
+    fn eq(&self, other: &Self) -> bool {
+        self.name() == other.name()
+    }
+}
+
+impl Serialize for WorkloadKind {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(self.name())
+    }
+}
+
+impl<'de> Deserialize<'de> for WorkloadKind {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let name = String::deserialize(deserializer)?;
+        Self::named(&name).ok_or_else(|| serde::de::Error::custom(format!("{name:?} is no kind of workload")))
+    }
+}

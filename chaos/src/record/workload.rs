@@ -61,20 +61,15 @@ pub struct Analysis {
     pub staleness_ms: BTreeMap<RegionCode, Vec<f64>>,
 }
 
-impl WorkloadKind {
-    pub(crate) fn check(self, history: &[OperationRecord]) -> Anomalies {
-        let operations: Vec<Operation> = history.iter().map(|record| record.operation.clone()).collect();
-        match self {
-            Self::Set => skein_consistency::check_set(&operations),
-            Self::Register => skein_consistency::check_register(&operations),
-        }
-    }
+/// The history as the checks take it.
+pub(crate) fn operations(history: &[OperationRecord]) -> Vec<Operation> {
+    history.iter().map(|record| record.operation.clone()).collect()
 }
 
 impl Analysis {
     pub(crate) fn of(kind: WorkloadKind, history: &[OperationRecord]) -> Self {
         let Anomalies { stale, lost, duplicates, missed_own_writes, steps_back, not_linearizable } =
-            kind.check(history);
+            kind.check(&operations(history));
         let mut analysis =
             Self { duplicates, missed_own_writes, steps_back, not_linearizable, ..Self::default() };
         let lost_writes: BTreeSet<usize> = lost.iter().map(|missed| missed.write).collect();

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use futures_util::future::{join_all, try_join_all};
 use skein_api_client::Client;
-use skein_consistency::{Action, Value};
+use skein_consistency::Action;
 use skein_model::random::Seed;
 use skein_model::{MachineId, Random as _, RegionCode};
 use tokio::time::Instant;
@@ -19,14 +19,13 @@ use super::clock::RunClock;
 use super::error::RunError;
 use super::target::Targets;
 use crate::client::{Browser, Exchange};
-use crate::record::{Analysis, WorkloadRecord};
-use crate::scenario::{Workload, WorkloadKind};
+use crate::record::{Analysis, WorkloadRecord, operations};
+use crate::scenario::Workload;
+use crate::workloads::{Ledger, Written};
 
 /// How long an app may answer errors before the run, for example because its database starts.
 const WARM_UP: Duration = Duration::from_secs(20);
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
-/// A read asks for one of so many latest items, which are the ones that a replica may lack.
-const RECENT_ITEMS: usize = 5;
 /// The clients in each region that make the final reads.
 const FINAL_READERS: u32 = 8;
 /// After so many failures in a row, a final reader gives up for this round.
@@ -84,9 +83,9 @@ impl<'a> WorkloadRun<'a> {
                 if own_write.is_none() && !clock.reach(Duration::from_secs_f64(due_s)).await {
                     break;
                 }
-                let action = next_action(
+                let action = recorder.workload.kind.next_action(
                     recorder.workload,
-                    &mut recorder.log.borrow_mut(),
+                    &mut recorder.log.borrow_mut().ledger,
                     own_write.take(),
                     &mut rng,
                 );
@@ -96,7 +95,7 @@ impl<'a> WorkloadRun<'a> {
                 if let Action::Write { key, value } = record.operation.action
                     && record.is_done()
                 {
-                    own_write = Some((key, value));
+                    own_write = Some(Written { key, value });
                 }
                 report(record.is_done().then(|| started.elapsed()));
                 due_s = (due_s + interval_s * (0.5 + rng.fraction())).max(began.elapsed().as_secs_f64());
@@ -113,7 +112,8 @@ impl<'a> WorkloadRun<'a> {
     ) -> WorkloadRecord {
         let Self { recorder, final_readers, .. } = self;
         let workload = recorder.workload;
-        let mut readers = share_out(everything(workload, &recorder.log.borrow()), &final_readers);
+        let mut readers =
+            share_out(workload.kind.final_reads(workload, &recorder.log.borrow().ledger), &final_readers);
         let deadline = Instant::now() + workload.settle;
         loop {
             let rounds = join_all(readers.iter_mut().map(|reader| reader.read(&recorder, began))).await;
@@ -147,7 +147,9 @@ impl<'a> WorkloadRun<'a> {
 async fn warm_up(recorder: &Recorder<'_>, mut browser: Browser) {
     let deadline = Instant::now() + WARM_UP;
     // An id that no write has returned may be an error in itself.
-    let Some(action) = everything(recorder.workload, &Log::default()).pop() else { return };
+    let Some(action) = recorder.workload.kind.final_reads(recorder.workload, &Ledger::default()).pop() else {
+        return;
+    };
     let request = recorder.prepare(&mut browser, &action);
     while Instant::now() < deadline
         && !browser.send(request).await.answer.is_ok_and(|answer| answer.status < 500)
@@ -173,44 +175,6 @@ async fn set_up(workload: &Workload, browser: &mut Browser) -> Result<(), RunErr
         }
     }
     Ok(())
-}
-
-/// A client reads what it has just written. Otherwise it writes or reads by chance.
-fn next_action(
-    workload: &Workload,
-    log: &mut Log,
-    own_write: Option<(u32, Value)>,
-    rng: &mut Seed,
-) -> Action {
-    let key = own_write.map_or_else(|| rng.below(workload.keys.len()) as u32, |(key, _)| key);
-    let recent = log.readable.keys().rev().take(rng.below(RECENT_ITEMS) + 1).min().copied();
-    let item = own_write.map(|(_, value)| value).filter(|value| log.readable.contains_key(value)).or(recent);
-    let lists = workload.list.is_some() && (workload.read.is_none() || rng.below(2) == 0);
-    let read = match workload.kind {
-        WorkloadKind::Register => Some(Action::Read { key, value: None }),
-        WorkloadKind::Set if lists => Some(Action::list(Vec::new())),
-        WorkloadKind::Set => item.map(|value| Action::Find { value, found: false }),
-    };
-    match read {
-        Some(read) if own_write.is_some() || rng.below(2) == 0 => read,
-        Some(_) | None => {
-            log.last_value += 1;
-            Action::Write { key, value: log.last_value }
-        }
-    }
-}
-
-/// The reads that show all data.
-fn everything(workload: &Workload, log: &Log) -> Vec<Action> {
-    match workload.kind {
-        WorkloadKind::Register => {
-            (0..workload.keys.len() as u32).map(|key| Action::Read { key, value: None }).collect()
-        }
-        WorkloadKind::Set if workload.list.is_some() => vec![Action::list(Vec::new())],
-        WorkloadKind::Set => {
-            log.readable.keys().map(|value| Action::Find { value: *value, found: false }).collect()
-        }
-    }
 }
 
 /// Gives all reads to each region, where several copies of its client make them.
@@ -250,7 +214,7 @@ fn repeat_unsettled<'r>(
     rounds: impl Iterator<Item = (&'r mut FinalReader, Vec<usize>)>,
 ) {
     let incomplete: BTreeSet<usize> =
-        workload.kind.check(&log.history).lost.iter().map(|missed| missed.read).collect();
+        workload.kind.check(&operations(&log.history)).lost.iter().map(|missed| missed.read).collect();
     for (reader, indexes) in rounds {
         for index in indexes {
             let record = &mut log.history[index];

@@ -7,7 +7,7 @@ use fly_toml::fields::Report;
 use skein_model::{AppName, RegionCode};
 use skein_testbed::NodeSpec;
 
-use super::workload::{MAX_OPERATIONS, Workload, WorkloadKind};
+use super::workload::{MAX_OPERATIONS, Workload};
 use super::{AppSpec, Expect, Load, Ready, Scenario, Step, TimedFault};
 use crate::fault::Fault;
 use crate::place::{self, RANDOM};
@@ -122,7 +122,7 @@ fn check_workloads(report: &mut Report<'_>, parts: &Parts, duration: Duration) {
             format!("comes to more than {MAX_OPERATIONS} operations; lower its `rate` or the `duration`")
         } else if earlier().any(|other| other.name == workload.name) {
             format!("another one is called {:?} too; give it a `name`", workload.name)
-        } else if workload.kind == WorkloadKind::Register && earlier().any(shares_a_key) {
+        } else if workload.kind.overwrites() && earlier().any(shares_a_key) {
             "would overwrite the values of another one; give it other `keys`".to_owned()
         } else {
             continue;

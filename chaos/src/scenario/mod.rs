@@ -39,7 +39,9 @@ pub use types::{
     AppSpec, CalledMachine, ClusterSpec, Command, DeployOptions, Load, Probe, Ready, ReadyRequest,
     SAMPLE_APP, Scenario, StandIn, Step, StepRole, TimedFault, WritesPlace,
 };
-pub use workload::{Guarantees, Workload, WorkloadKind};
+pub use workload::{Guarantees, Workload};
+
+pub use crate::workloads::WorkloadKind;
 
 #[cfg(test)]
 mod tests;

@@ -11,6 +11,7 @@ use super::table::Table;
 use super::{request, value};
 use crate::client::{RequestTemplate, Source, Template};
 use crate::millis;
+use crate::workloads::{Restriction, WorkloadKind};
 
 /// The most operations that the rate of a workload may come to.
 pub(super) const MAX_OPERATIONS: f64 = 2e6;
@@ -20,15 +21,6 @@ const CLIENTS: u32 = 2;
 const KEYS: u32 = 3;
 const TIMEOUT: Duration = Duration::from_secs(5);
 const SETTLE: Duration = Duration::from_secs(10);
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum WorkloadKind {
-    /// Each write creates an item.
-    Set,
-    /// Each write replaces the value of a key.
-    Register,
-}
 
 #[derive(Debug, Clone, PartialEq)]
 pub struct Workload {
@@ -79,11 +71,10 @@ pub(super) fn read(
     default_app: Option<&AppName>,
     regions: &[RegionCode],
 ) -> Option<Workload> {
-    let kind_name = fields.required("kind", "what is written: \"set\" or \"register\"", |value| {
-        value::one_of(value, &["set", "register"])
-    });
-    let kind =
-        if kind_name.as_deref() == Some("register") { WorkloadKind::Register } else { WorkloadKind::Set };
+    let kinds = WorkloadKind::names();
+    let purpose = format!("what is written: \"{}\"", kinds.join("\" or \""));
+    let kind_name = fields.required("kind", &purpose, |value| value::one_of(value, &kinds));
+    let kind = kind_name.as_deref().and_then(WorkloadKind::named);
     let name = fields.optional("name", value::sentence).or(kind_name);
     let app = match default_app {
         Some(app) => fields.optional("app", value::parsed).or_else(|| Some(app.clone())),
@@ -116,7 +107,7 @@ pub(super) fn read(
     let keys = keys.unwrap_or_else(|| numbered_keys(if write.uses("key") { KEYS } else { 1 }));
     let mut workload = Workload {
         name: name?,
-        kind,
+        kind: kind?,
         app: app?,
         rate,
         from,
@@ -173,14 +164,10 @@ fn complete_requests(
     workload: &mut Workload,
     headers: &BTreeMap<String, Template>,
 ) {
-    let (of_write, of_read): (&[&str], &[&str]) = match workload.kind {
-        WorkloadKind::Set => (&["value"], &["value", "id"]),
-        WorkloadKind::Register => (&["key", "value"], &["key"]),
-    };
     let setup = workload.setup.iter_mut().map(|request| ("setup", Some(request), &[][..]));
     let others = [
-        ("write", Some(&mut workload.write), of_write),
-        ("read", workload.read.as_mut(), of_read),
+        ("write", Some(&mut workload.write), workload.kind.write_variables()),
+        ("read", workload.read.as_mut(), workload.kind.read_variables()),
         ("list", workload.list.as_mut(), &[]),
     ];
     let mut common = vec!["client".to_owned(), "region".to_owned()];
@@ -209,7 +196,6 @@ fn complete_requests(
 
 fn report_contradictions(fields: &mut Table<'_, '_>, workload: &Workload, regions: &[RegionCode]) {
     let Workload { write, read, expect, .. } = workload;
-    let is_set = workload.kind == WorkloadKind::Set;
     let read_uses = |name: &str| read.as_ref().is_some_and(|read| read.uses(name));
     let rules = [
         (!write.uses("value"), "write", "has no {value}, by which a read tells this write from others"),
@@ -218,24 +204,8 @@ fn report_contradictions(fields: &mut Table<'_, '_>, workload: &Workload, region
             "read",
             "is missing; write it, or `list` for all items of a set",
         ),
-        (
-            is_set && read.is_some() && !read_uses("id") && !read_uses("value"),
-            "read",
-            "names no item by {id} or {value}; `list` reads all",
-        ),
-        (!is_set && fields.has("list"), "list", "is for a set; a register has `read`"),
-        (
-            !is_set && read.is_some() && read_uses("key") != write.uses("key"),
-            "read",
-            "needs {key} if `write` has it, and only then",
-        ),
         (fields.has("keys") && !write.uses("key"), "keys", "has no effect: `write` has no {key}"),
         (fields.has("id") && !read_uses("id"), "id", "has no effect: `read` has no {id}"),
-        (
-            is_set && expect.linearizable,
-            "expect",
-            "`linearizable` is for a register; for a set, write max_staleness = \"0s\"",
-        ),
         (expect.no_duplicates && !fields.has("list"), "expect", "`no_duplicates` needs the `list` of a set"),
         (
             expect.answered_within >= Some(workload.timeout),
@@ -248,7 +218,9 @@ fn report_contradictions(fields: &mut Table<'_, '_>, workload: &Workload, region
             "has a region that this cluster lacks",
         ),
     ];
-    if let Some((_, key, problem)) = rules.into_iter().find(|(is_broken, ..)| *is_broken) {
+    let common = rules.map(|(is_broken, key, problem)| Restriction { is_broken, key, problem });
+    let mut restrictions = workload.kind.restrictions(workload).into_iter().chain(common);
+    if let Some(Restriction { key, problem, .. }) = restrictions.find(|rule| rule.is_broken) {
         fields.error(key, problem);
     }
 }

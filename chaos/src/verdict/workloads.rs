@@ -3,7 +3,7 @@
 use skein_consistency::{Action, Outcome, Violations};
 
 use crate::record::{Finding, OperationRecord, ProofStep, RunRecord, WorkloadRecord};
-use crate::scenario::{StepRole, WorkloadKind};
+use crate::scenario::StepRole;
 use crate::units::seconds;
 
 /// How long a fault of the cluster may still delay requests after its end, in milliseconds.
@@ -132,10 +132,7 @@ impl<'r> Judge<'r> {
         };
         let regions: String =
             analysis.lost_in.iter().map(|(region, count)| format!(", {count} in {region}")).collect();
-        let missing = match kind {
-            WorkloadKind::Set => format!("of {writes} are missing at the end{regions}"),
-            WorkloadKind::Register => format!("keys have lost their last value{regions}"),
-        };
+        let missing = kind.describe_loss(writes) + &regions;
         let mut lost = rule(
             "no_lost_writes",
             expect.no_lost_writes,
@@ -178,7 +175,7 @@ impl<'r> Judge<'r> {
             ),
             self.staleness(),
         ];
-        if *kind == WorkloadKind::Register {
+        if kind.overwrites() {
             rules.push(rule(
                 "linearizable",
                 expect.linearizable,

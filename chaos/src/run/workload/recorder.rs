@@ -1,11 +1,10 @@
 //! Carries out single operations of a workload, and keeps their history.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use skein_api_client::Client;
-use skein_consistency::{Action, Operation, Outcome, Value, Violations};
+use skein_consistency::{Action, Operation, Outcome, Violations};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
@@ -15,6 +14,7 @@ use crate::client::{Browser, Exchange, RequestTemplate, Response};
 use crate::record::OperationRecord;
 use crate::run::explain;
 use crate::scenario::Workload;
+use crate::workloads::Ledger;
 
 /// All clients of a workload run in one task, and share this.
 pub(super) struct Recorder<'a> {
@@ -29,9 +29,7 @@ pub(super) struct Recorder<'a> {
 #[derive(Default)]
 pub(super) struct Log {
     pub(super) history: Vec<OperationRecord>,
-    pub(super) last_value: Value,
-    /// The acknowledged items that `read` can ask for, with their ids if it needs them.
-    pub(super) readable: BTreeMap<Value, String>,
+    pub(super) ledger: Ledger,
     pub(super) without_id: Violations,
 }
 
@@ -55,7 +53,7 @@ impl<'a> Recorder<'a> {
         }
         if let Action::Write { value, .. } | Action::Find { value, .. } = action {
             set("value", self.values.text(*value));
-            set("id", self.log.borrow().readable.get(value).cloned().unwrap_or("0".to_owned()));
+            set("id", self.log.borrow().ledger.readable.get(value).cloned().unwrap_or("0".to_owned()));
         }
         let request = match action {
             Action::Write { .. } => Some(write),
@@ -145,7 +143,7 @@ impl<'a> Recorder<'a> {
             log.without_id = Violations { count: log.without_id.count + 1, proof: vec![log.history.len()] };
             return false;
         };
-        log.readable.insert(*value, id);
+        log.ledger.readable.insert(*value, id);
         true
     }
 

@@ -1,0 +1,83 @@
+//! A set: each write creates an item, and no item is removed.
+
+use skein_consistency::{Action, Anomalies, Operation};
+use skein_model::Random as _;
+use skein_model::random::Seed;
+
+use super::{Kind, Ledger, Restriction, Written};
+use crate::scenario::Workload;
+
+/// A read asks for one of so many latest items, which are the ones that a replica may lack.
+const RECENT_ITEMS: usize = 5;
+
+pub(super) struct Set;
+
+impl Kind for Set {
+    fn name(&self) -> &'static str {
+        "set"
+    }
+
+    fn write_variables(&self) -> &'static [&'static str] {
+        &["value"]
+    }
+
+    fn read_variables(&self) -> &'static [&'static str] {
+        &["value", "id"]
+    }
+
+    fn restrictions(&self, workload: &Workload) -> Vec<Restriction> {
+        vec![
+            Restriction {
+                is_broken: workload.read.as_ref().is_some_and(|read| !read.uses("id") && !read.uses("value")),
+                key: "read",
+                problem: "names no item by {id} or {value}; `list` reads all",
+            },
+            Restriction {
+                is_broken: workload.expect.linearizable,
+                key: "expect",
+                problem: "`linearizable` is for a register; for a set, write max_staleness = \"0s\"",
+            },
+        ]
+    }
+
+    fn overwrites(&self) -> bool {
+        false
+    }
+
+    /// A client reads what it has just written. Otherwise it writes or reads by chance.
+    fn next_action(
+        &self,
+        workload: &Workload,
+        ledger: &mut Ledger,
+        own_write: Option<Written>,
+        rng: &mut Seed,
+    ) -> Action {
+        let recent = ledger.readable.keys().rev().take(rng.below(RECENT_ITEMS) + 1).min().copied();
+        let own_item = own_write.map(|write| write.value).filter(|value| ledger.readable.contains_key(value));
+        let read = if workload.list.is_some() && (workload.read.is_none() || rng.below(2) == 0) {
+            Some(Action::list(Vec::new()))
+        } else {
+            own_item.or(recent).map(|value| Action::Find { value, found: false })
+        };
+
+        match read {
+            Some(read) if own_write.is_some() || rng.below(2) == 0 => read,
+            Some(_) | None => ledger.new_write(0),
+        }
+    }
+
+    fn final_reads(&self, workload: &Workload, ledger: &Ledger) -> Vec<Action> {
+        if workload.list.is_some() {
+            return vec![Action::list(Vec::new())];
+        }
+        ledger.readable.keys().map(|value| Action::Find { value: *value, found: false }).collect()
+    }
+
+    fn check(&self, history: &[Operation]) -> Anomalies {
+        skein_consistency::check_set(history)
+    }
+
+    fn describe_loss(&self, acknowledged: usize) -> String {
+        format!("of {acknowledged} are missing at the end")
+    }
+}
