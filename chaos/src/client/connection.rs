@@ -35,7 +35,8 @@ pub(crate) struct Endpoint {
 #[derive(Debug, Clone)]
 pub(crate) struct Connection {
     http: skein_http::Client,
-    origin: String,
+    scheme: &'static str,
+    address: SocketAddr,
     host: String,
 }
 
@@ -50,6 +51,8 @@ pub(crate) enum SendError {
     BrokenOff(String),
     #[error("the answer is larger than {} MiB", MAX_BODY >> 20)]
     TooLarge,
+    #[error("the answer's encoding `{encoding}` can't be decoded: {cause}")]
+    Undecodable { encoding: String, cause: std::io::Error },
     #[error("no complete answer within {}", seconds(.0.as_millis() as u64))]
     Timeout(Duration),
 }
@@ -81,7 +84,8 @@ impl Connection {
         let scheme = if endpoint.tls.is_some() { "https" } else { "http" };
         Ok(Self {
             http: skein_http::Client::new(tls, options),
-            origin: format!("{scheme}://{}", endpoint.address),
+            scheme,
+            address: endpoint.address,
             host: endpoint.host.clone(),
         })
     }
@@ -91,12 +95,17 @@ impl Connection {
         &self.host
     }
 
+    /// `http`, or `https` if the app serves nothing else.
+    pub(crate) fn scheme(&self) -> &'static str {
+        self.scheme
+    }
+
     /// Sends a request whose URI is a path, and returns as soon as the head of the response has arrived.
     pub(crate) async fn send(
         &self,
         mut request: Request<Bytes>,
     ) -> Result<http::Response<Incoming>, SendError> {
-        let uri = format!("{}{}", self.origin, request.uri());
+        let uri = format!("{}://{}{}", self.scheme, self.address, request.uri());
         *request.uri_mut() = uri.parse().map_err(http::Error::from)?;
         let host = HeaderValue::from_str(&self.host).map_err(http::Error::from)?;
         request.headers_mut().entry(header::HOST).or_insert(host);

@@ -6,11 +6,11 @@ use bytes::Bytes;
 use http::{Method, Request};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
-use super::Source;
+use super::{Source, login};
 
 /// All but the unreserved characters of RFC 3986.
 const ESCAPED_IN_URL: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
-const FORM: &str = "application/x-www-form-urlencoded";
+pub(super) const FORM: &str = "application/x-www-form-urlencoded";
 
 pub(crate) type Variables = BTreeMap<String, String>;
 
@@ -55,8 +55,43 @@ impl Template {
         })
     }
 
+    /// The text without its variables.
+    fn outline(&self) -> String {
+        self.fill(&Variables::new(), str::to_owned)
+    }
+
+    /// Removes a variable that has no value yet. In quotes it becomes `null`, and a parameter of a query is left out.
+    fn remove(&mut self, name: &str) {
+        let variable = Part::Variable(name.to_owned());
+        for index in 1..self.0.len() {
+            let Some([Part::Text(before), found, Part::Text(after)]) = self.0.get_mut(index - 1..=index + 1)
+            else {
+                continue;
+            };
+            if *found != variable {
+                continue;
+            }
+
+            let mut replacement = "";
+            let quote =
+                ["\\\"", "\""].into_iter().find(|quote| before.ends_with(quote) && after.starts_with(quote));
+            if let Some(quote) = quote {
+                before.truncate(before.len() - quote.len());
+                after.drain(..quote.len());
+                replacement = "null";
+            } else if before.ends_with('=')
+                && let Some(separator) = before.rfind(['?', '&'])
+            {
+                let has_more = after.starts_with('&');
+                before.truncate(separator + usize::from(has_more));
+                after.drain(..usize::from(has_more));
+            }
+            *found = Part::Text(replacement.to_owned());
+        }
+    }
+
     /// Variables without a value are left out. The reader of a scenario has refused those.
-    fn fill(&self, variables: &Variables, escape: fn(&str) -> String) -> String {
+    pub(crate) fn fill(&self, variables: &Variables, escape: fn(&str) -> String) -> String {
         let parts = self.0.iter().filter_map(|part| match part {
             Part::Text(text) => Some(text.clone()),
             Part::Variable(name) => variables.get(name).map(|value| escape(value)),
@@ -83,13 +118,41 @@ pub(crate) struct RequestTemplate {
     guesses_content_type: bool,
     /// The variables that a request for set-up takes from its answer.
     pub(crate) save: BTreeMap<String, Source>,
+    /// What is typed into a form. The request itself then gets the page of that form.
+    pub(crate) form: Option<BTreeMap<String, Template>>,
+    /// Replaces the usual signs of success.
+    pub(crate) success: Option<Success>,
+    /// Whether a request for set-up is sent again when the login has ended, if the scenario says so.
+    pub(crate) again: Option<bool>,
+}
+
+/// What the response to a successful request looks like. All parts have to hold.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub(crate) struct Success {
+    /// Without any, the usual ones.
+    pub(crate) statuses: Vec<u16>,
+    pub(crate) contains: Option<Template>,
+    pub(crate) lacks: Option<Template>,
+    /// Fields by their JSON pointers.
+    pub(crate) json: BTreeMap<String, serde_json::Value>,
+}
+
+impl Success {
+    pub(crate) fn variables(&self) -> impl Iterator<Item = &str> {
+        self.contains.iter().chain(&self.lacks).flat_map(Template::variables)
+    }
 }
 
 impl std::fmt::Display for RequestTemplate {
     /// Shows the method and the path. Headers and the body may hold secrets.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{} ", self.method)?;
-        for part in &self.path.0 {
+        write!(f, "{} {}", self.method, self.path)
+    }
+}
+
+impl std::fmt::Display for Template {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        for part in &self.0 {
             match part {
                 Part::Text(text) => f.write_str(text)?,
                 Part::Variable(name) => write!(f, "{{{name}}}")?,
@@ -115,6 +178,9 @@ impl RequestTemplate {
             body: text(body),
             guesses_content_type: false,
             save: BTreeMap::new(),
+            form: None,
+            success: None,
+            again: None,
         }
     }
 
@@ -135,6 +201,9 @@ impl RequestTemplate {
             body: Template::new(body.trim_start()),
             guesses_content_type: true,
             save: BTreeMap::new(),
+            form: None,
+            success: None,
+            again: None,
         };
         let is_valid = path.starts_with('/')
             && request.method != Method::CONNECT
@@ -143,7 +212,39 @@ impl RequestTemplate {
     }
 
     pub(crate) fn variables(&self) -> impl Iterator<Item = &str> {
-        [&self.path, &self.body].into_iter().chain(self.headers.values()).flat_map(Template::variables)
+        let fields = self.form.iter().flat_map(BTreeMap::values);
+        [&self.path, &self.body]
+            .into_iter()
+            .chain(self.headers.values())
+            .chain(fields)
+            .flat_map(Template::variables)
+    }
+
+    /// The same request before a variable has its first value.
+    pub(crate) fn without(&self, name: &str) -> Self {
+        let mut request = self.clone();
+        request.path.remove(name);
+        request.body.remove(name);
+        request
+    }
+
+    /// Whether this request for set-up is sent again when the login has ended. Others may create what the workload uses.
+    pub(crate) fn renews_login(&self) -> bool {
+        let fields: Vec<&str> = self.form.iter().flat_map(BTreeMap::keys).map(String::as_str).collect();
+        let only_reads = self.method.is_safe() && self.form.is_none();
+        let body = self.body.outline() + &fields.join(" ");
+        self.again.unwrap_or_else(|| only_reads || login::has_credentials(&self.path.outline(), &body))
+    }
+
+    /// The body as the scenario has it. Its variables, which may be secrets, are not filled in.
+    pub(crate) fn written_body(&self) -> String {
+        let fields = self.form.iter().flatten().map(|(name, value)| format!("{name}={value}"));
+        self.body.to_string() + &Vec::from_iter(fields).join("&")
+    }
+
+    pub(super) fn typed_fields(&self, variables: &Variables) -> BTreeMap<String, String> {
+        let fields = self.form.iter().flatten();
+        fields.map(|(name, value)| (name.clone(), value.fill(variables, str::to_owned))).collect()
     }
 
     pub(crate) fn uses(&self, name: &str) -> bool {
@@ -204,5 +305,31 @@ mod tests {
         assert_eq!(json.body(), r#"{"a":{"id":"a/\"&b"},"query":"{id}"}"#);
         assert_eq!(filled("PUT / id={id}").body(), "id=a%2F%22%26b");
         assert_eq!(filled("PUT / {id}").body(), "a/\"&b");
+    }
+
+    #[test]
+    fn cursor_of_the_first_page_is_null_or_left_out() {
+        let first = |line: &str| {
+            RequestTemplate::of_line(line).unwrap().without("cursor").fill(&Variables::new()).unwrap()
+        };
+        assert_eq!(first("GET /a?after={cursor}").uri(), "/a");
+        assert_eq!(first("GET /a?after={cursor}&n=5").uri(), "/a?n=5");
+        assert_eq!(first("GET /a?n=5&after={cursor}").uri(), "/a?n=5");
+        assert_eq!(first(r#"POST / {"after":"{cursor}"}"#).body(), r#"{"after":null}"#);
+        assert_eq!(first(r#"POST / {"q":"all(after: \"{cursor}\")"}"#).body(), r#"{"q":"all(after: null)"}"#);
+    }
+
+    #[test]
+    fn only_reads_and_logins_of_a_set_up_are_sent_again() {
+        let renews = |line: &str| RequestTemplate::of_line(line).unwrap().renews_login();
+        for line in ["GET /", "POST /users/sign_in", "POST /api-token-auth/", "POST /enter user[password]=a"]
+        {
+            assert!(renews(line), "{line}");
+        }
+        for line in
+            ["POST /reset", "POST /carts authenticity_token={token}&author=me", "POST /sign-up password=a"]
+        {
+            assert!(!renews(line), "{line}");
+        }
     }
 }

@@ -9,12 +9,14 @@ use super::error::RunError;
 use super::step::{Commands, TimeLimit};
 use super::target;
 use super::traffic::millis;
-use crate::client::{Browser, Exchange};
+use crate::client::Browser;
 use crate::scenario::{Command, Probe, Ready, ReadyRequest, Step, StepRole};
 use crate::units::seconds;
 
 /// The pause between two attempts.
 const PAUSE: Duration = Duration::from_millis(500);
+/// How much of an answer an error quotes, in characters.
+const QUOTED: usize = 300;
 /// How many of the last lines of a command an error quotes.
 const QUOTED_LINES: usize = 10;
 
@@ -38,7 +40,7 @@ pub(super) async fn wait(ready: &Ready, client: &Client, commands: &Commands) ->
             let targets = target::find_apps(client, &[(&request.app, &request.from)], &[]).await?;
             for region in &request.from {
                 let endpoint = &targets.endpoints[&(request.app.clone(), *region)];
-                let mut browser = Browser::new(1, *region, endpoint, ready.timeout)?;
+                let mut browser = Browser::new(1, *region, &[endpoint], ready.timeout)?;
                 repeat(ready, began, async || send(ready, request, &mut browser).await).await?;
             }
         }
@@ -65,8 +67,9 @@ async fn repeat(
 
 async fn send(ready: &Ready, request: &ReadyRequest, browser: &mut Browser) -> Option<String> {
     let region = browser.region;
-    let Exchange { answer, .. } = browser.send(&request.template).await;
-    let answer = match answer {
+    let exchange = browser.send(&request.template).await;
+    // A probe judges the first answer, so a redirect counts as it is.
+    let answer = match &exchange.hops[0].response {
         Ok(answer) => answer,
         Err(problem) => return Some(format!("from {region}, it failed: {}", problem.text)),
     };
@@ -75,12 +78,12 @@ async fn send(ready: &Ready, request: &ReadyRequest, browser: &mut Browser) -> O
     let is_expected =
         if request.statuses.is_empty() { status < 400 } else { request.statuses.contains(&status) };
     if !is_expected || answer.is_of_proxy() {
-        Some(format!("from {region}, it got {status}: {}", answer.quote()))
+        Some(format!("from {region}, it got {status}: {}", answer.quote(QUOTED)))
     } else if !answer.body.contains(&ready.answer_contains) {
         Some(format!(
             "from {region}, it got {status} without {:?}: {}",
             ready.answer_contains,
-            answer.quote()
+            answer.quote(QUOTED)
         ))
     } else {
         None

@@ -18,13 +18,15 @@ use self::recorder::{Log, Recorder};
 use super::clock::RunClock;
 use super::error::RunError;
 use super::target::Targets;
-use crate::client::{Browser, Exchange};
+use crate::client::{Browser, Hop};
 use crate::record::{Analysis, WorkloadRecord, operations};
 use crate::scenario::Workload;
 use crate::workloads::{Ledger, Written};
 
 /// How long an app may answer errors before the run, for example because its database starts.
 const WARM_UP: Duration = Duration::from_secs(20);
+/// How much of an answer is quoted, in characters.
+const QUOTED: usize = 120;
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
 /// The clients in each region that make the final reads.
 const FINAL_READERS: u32 = 8;
@@ -58,7 +60,7 @@ impl<'a> WorkloadRun<'a> {
             Browser::new(
                 number,
                 *region,
-                &targets.endpoints[&(workload.app.clone(), *region)],
+                &[&targets.endpoints[&(workload.app.clone(), *region)]],
                 workload.timeout,
             )
         });
@@ -152,7 +154,7 @@ async fn warm_up(recorder: &Recorder<'_>, mut browser: Browser) {
     };
     let request = recorder.prepare(&mut browser, &action);
     while Instant::now() < deadline
-        && !browser.send(request).await.answer.is_ok_and(|answer| answer.status < 500)
+        && !browser.send(request).await.last().response.as_ref().is_ok_and(|answer| answer.status < 500)
     {
         tokio::time::sleep(RETRY_PAUSE).await;
     }
@@ -161,16 +163,17 @@ async fn warm_up(recorder: &Recorder<'_>, mut browser: Browser) {
 async fn set_up(workload: &Workload, browser: &mut Browser) -> Result<(), RunError> {
     let region = browser.region;
     for template in &workload.setup {
-        let Exchange { request, answer, .. } = browser.send(template).await;
+        let exchange = browser.send(template).await;
+        let Hop { request, response: answer, .. } = exchange.own().unwrap_or(exchange.last()).clone();
         let failed = |problem: String| RunError::Setup { request: request.clone(), region, problem };
         let answer = answer.map_err(|problem| failed(format!("failed: {}", problem.text)))?;
         if answer.status >= 400 {
-            return Err(failed(format!("got {}: {}", answer.status, answer.quote())));
+            return Err(failed(format!("got {}: {}", answer.status, answer.quote(QUOTED))));
         }
         for (name, source) in &template.save {
-            let value = answer
-                .take(source)
-                .ok_or_else(|| failed(format!("got no {{{name}}}: {}", answer.quote())))?;
+            let value = browser
+                .take(&exchange, source)
+                .ok_or_else(|| failed(format!("got no {{{name}}}: {}", answer.quote(QUOTED))))?;
             browser.variables.insert(name.clone(), value);
         }
     }

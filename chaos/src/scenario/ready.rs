@@ -68,5 +68,11 @@ fn read_request(
     if !template.save.is_empty() {
         fields.error("request", "has no `save`, which is for the `setup` of a workload");
     }
+    if template.form.is_some() || template.success.is_some() || template.again.is_some() {
+        fields.error(
+            "request",
+            "takes only `request` and `headers`; `statuses` and `answer_contains` describe success",
+        );
+    }
     Some(ReadyRequest { app: app?, from, template, statuses })
 }

@@ -95,8 +95,8 @@ pub(super) fn read(
     );
     let read = fields.optional("read", request::read);
     let list = fields.optional("list", request::read);
-    let id = fields.optional("id", |value| Ok(vec![Source::new(&value::sentence(value)?)]));
-    let id = id.unwrap_or(vec![Source::new("id"), Source::Location]);
+    let id = fields.optional("id", |value| Ok(vec![request::source(value)?]));
+    let id = id.unwrap_or(vec![Source::Json("/id".into()), Source::Location]);
     let pattern = fields.optional("pattern", pattern);
     let timeout = fields.optional("timeout", value::positive_duration).unwrap_or(TIMEOUT);
     let settle = fields.optional("settle", value::duration).unwrap_or(SETTLE);

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use super::outcome::{self, Handling};
 use super::values::Values;
-use crate::client::{Browser, Exchange, RequestTemplate, Response};
+use crate::client::{Browser, Hop, RequestTemplate, Response};
 use crate::record::OperationRecord;
 use crate::run::explain;
 use crate::scenario::Workload;
@@ -67,7 +67,9 @@ impl<'a> Recorder<'a> {
     pub(super) async fn perform(&self, browser: &mut Browser, mut action: Action, began: Instant) -> usize {
         let template = self.prepare(browser, &action);
         let start_us = micros(began.elapsed());
-        let Exchange { request, trace_id, answer } = browser.send(template).await;
+        let exchange = browser.send(template).await;
+        let hop = if action.is_write() { exchange.own().unwrap_or(exchange.last()) } else { exchange.last() };
+        let Hop { request, trace_id, response: answer, .. } = hop.clone();
         let end_us = micros(began.elapsed());
         let log = &mut *self.log.borrow_mut();
         let index = log.history.len();
@@ -76,7 +78,7 @@ impl<'a> Recorder<'a> {
                 let outcome = self.interpret(&mut action, answer);
                 let is_plain = outcome == Outcome::Done
                     && (action.has_seen_a_write() || self.note_item(log, &action, answer));
-                (outcome, if is_plain { String::new() } else { answer.quote() })
+                (outcome, if is_plain { String::new() } else { answer.quote(super::QUOTED) })
             }
             Err(problem) => (Outcome::Unknown, problem.text.clone()),
         };

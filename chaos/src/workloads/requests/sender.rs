@@ -4,14 +4,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::{HeaderMap, Request, StatusCode};
+use http::{HeaderMap, Request, Response, StatusCode};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use skein_model::{AppName, RegionCode};
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
-use crate::client::{Connection, Endpoint, Problem, RequestTemplate, SendError, Variables};
+use crate::client::{Connection, Endpoint, Problem, RequestTemplate, SendError, Variables, decode, offload};
 use crate::run::RunError;
 use crate::run::traffic::Finished;
 use crate::scenario::Load;
@@ -69,8 +69,12 @@ impl Sender {
         let began = Instant::now();
         let mut finished = self.initial_result(due);
         let answered = tokio::time::timeout(self.timeout, self.answer(&mut finished)).await;
-        finished.result = answered.unwrap_or_else(|_| Err(SendError::Timeout(self.timeout).into()));
         finished.took = began.elapsed();
+
+        finished.result = match answered.unwrap_or(Err(SendError::Timeout(self.timeout))) {
+            Ok(response) => self.check(response, &mut finished).await,
+            Err(error) => Err(error.into()),
+        };
         finished
     }
 
@@ -118,34 +122,37 @@ impl Sender {
         }
     }
 
-    async fn answer(&self, finished: &mut Finished) -> Result<(), Problem> {
+    async fn answer(&self, finished: &mut Finished) -> Result<Response<Bytes>, SendError> {
         // The semaphore is never closed.
         let _connection = self.connections.acquire().await;
         loop {
             finished.attempts += 1;
             match self.exchange(finished).await {
-                Ok(result) => return result,
                 // As browsers do: the request may have been lost with the connection, and may be repeated.
                 Err(SendError::Broken(_) | SendError::BrokenOff(_))
                     if self.request.method().is_idempotent() && finished.attempts < MAX_ATTEMPTS =>
                 {
                     tokio::time::sleep(RETRY_PAUSE * finished.attempts).await;
                 }
-                Err(error) => return Err(error.into()),
+                result => return result,
             }
         }
     }
 
-    /// Sends the request once. The inner result is what a complete answer says.
-    async fn exchange(&self, finished: &mut Finished) -> Result<Result<(), Problem>, SendError> {
+    /// Sends the request once.
+    async fn exchange(&self, finished: &mut Finished) -> Result<Response<Bytes>, SendError> {
         let (head, body) = self.connection.send(self.request.clone()).await?.into_parts();
         finished.request_id = header_text(&head.headers, "fly-request-id");
-        let status = head.status;
         // A load may accept an error as an answer, which acknowledges no write.
-        finished.is_write &= status.as_u16() < 400;
-        let code = header_text(&head.headers, "skein-error");
-        let body = Connection::read(body).await?;
-        finished.status = Some(status.as_u16());
+        finished.is_write &= head.status.as_u16() < 400;
+
+        Ok(Response::from_parts(head, Connection::read(body).await?))
+    }
+
+    /// Judges a complete answer. The time for this is not the app's.
+    async fn check(&self, response: Response<Bytes>, finished: &mut Finished) -> Result<(), Problem> {
+        let (head, body) = response.into_parts();
+        finished.status = Some(head.status.as_u16());
         if self.is_sample && body.len() <= MAX_PARSED {
             #[derive(Deserialize)]
             struct Answer {
@@ -155,13 +162,19 @@ impl Sender {
             let is_callee = |app: &String| self.callee.as_ref().is_some_and(|callee| callee.as_str() == app);
             finished.answering_app = answering_app.filter(|app| !is_callee(app));
         }
-        Ok(judge(status, code, &self.statuses).and_then(|()| check_body(&body, &self.answer_contains)))
+
+        judge(head.status, header_text(&head.headers, "skein-error"), &self.statuses)?;
+        if self.answer_contains.is_empty() {
+            return Ok(());
+        }
+        let expected = self.answer_contains.clone();
+        offload(move || check_body(&decode(&head.headers, body)?, &expected)).await
     }
 }
 
 /// Fails if the body lacks the `expected` text, for example because it was cut short without an error.
-fn check_body(body: &[u8], expected: &str) -> Result<(), Problem> {
-    if expected.is_empty() || String::from_utf8_lossy(body).contains(expected) {
+fn check_body(body: &str, expected: &str) -> Result<(), Problem> {
+    if body.contains(expected) {
         return Ok(());
     }
     Err(Problem { text: format!("the answer does not contain {expected:?}"), code: None })
@@ -237,9 +250,9 @@ mod tests {
 
     #[test]
     fn answer_without_the_expected_text_is_a_failure() {
-        assert!(check_body(b"id: 9\nid: 10\n", "id: 10").is_ok() && check_body(b"", "").is_ok());
+        assert!(check_body("id: 9\nid: 10\n", "id: 10").is_ok() && check_body("", "").is_ok());
         assert_eq!(
-            check_body(b"id: 9\n", "id: 10").unwrap_err().text,
+            check_body("id: 9\n", "id: 10").unwrap_err().text,
             "the answer does not contain \"id: 10\""
         );
     }
