@@ -67,8 +67,8 @@ impl Records {
 }
 
 impl Clients {
-    fn now_us(&self) -> u64 {
-        (now() - self.began).as_micros() as u64
+    fn now_us(&self) -> i64 {
+        (now() - self.began).as_micros() as i64
     }
 
     /// Returns whether the app was created.
@@ -111,7 +111,7 @@ impl Clients {
         true
     }
 
-    fn operation(&self, client: u32, start_us: u64, outcome: Outcome, action: Action) -> Operation {
+    fn operation(&self, client: u32, start_us: i64, outcome: Outcome, action: Action) -> Operation {
         Operation {
             client,
             start_us,

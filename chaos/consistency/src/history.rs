@@ -1,5 +1,7 @@
 //! The operations of a history, and what can be wrong with them.
 
+use std::ops::RangeInclusive;
+
 use serde::{Deserialize, Serialize};
 
 /// The number of a write. The writes of a history are numbered without large gaps.
@@ -9,9 +11,9 @@ pub type Value = u32;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Operation {
     pub client: u32,
-    /// In microseconds, on one clock for all clients.
-    pub start_us: u64,
-    pub end_us: u64,
+    /// In microseconds, on one clock for all clients, whose zero may lie after the first operations.
+    pub start_us: i64,
+    pub end_us: i64,
     pub outcome: Outcome,
     #[serde(flatten)]
     pub action: Action,
@@ -49,6 +51,9 @@ pub enum Action {
         /// The values that are there more than once.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         twice: Vec<Value>,
+        /// Whether it may leave items out, as a list with a cap does. It then proves no absence.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        partial: bool,
     },
 }
 
@@ -59,11 +64,24 @@ impl Action {
         let twice =
             values.chunk_by(|a, b| a == b).filter(|same| same.len() > 1).map(|same| same[0]).collect();
         let ranges = values.chunk_by(|a, b| b - a <= 1).map(|run| [run[0], run[run.len() - 1]]).collect();
-        Self::List { ranges, twice }
+        Self::List { ranges, twice, partial: false }
     }
 
     pub fn is_write(&self) -> bool {
         matches!(self, Self::Write { .. })
+    }
+
+    /// The values that this read has returned.
+    pub fn values_seen(&self) -> Vec<RangeInclusive<Value>> {
+        match self {
+            Self::Read { value: Some(value), .. } | Self::Find { value, found: true } => {
+                vec![*value..=*value]
+            }
+            Self::List { ranges, .. } => ranges.iter().map(|[first, last]| *first..=*last).collect(),
+            Self::Write { .. } | Self::Read { value: None, .. } | Self::Find { found: false, .. } => {
+                Vec::new()
+            }
+        }
     }
 
     /// Whether this is a read that has returned a value of the history.
@@ -92,6 +110,12 @@ pub struct Anomalies {
     pub steps_back: Violations,
     /// The registers whose operations fit into no single order.
     pub not_linearizable: Violations,
+    /// The writes that were certainly not done, and that a read has returned.
+    pub visible_refusals: Violations,
+    /// The reads of a register that return a value of another key.
+    pub foreign_values: Violations,
+    /// The items or keys about which final reads contradict each other.
+    pub diverged: Violations,
 }
 
 /// A read that began after a write was acknowledged, and shows an earlier state.

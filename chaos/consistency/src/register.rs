@@ -1,6 +1,6 @@
 //! Checks registers, each by itself.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::history::{Action, Anomalies, Missed, Operation, Outcome, Writes};
 use crate::zones::{self, Moment, Zone};
@@ -33,6 +33,8 @@ struct Session {
 pub fn check_register(history: &[Operation]) -> Anomalies {
     let writes = Writes::of(history);
     let mut registers: BTreeMap<u32, Register<'_>> = BTreeMap::new();
+    let mut anomalies = Anomalies::default();
+    let mut visible_refusals = BTreeSet::new();
     for (index, operation) in
         history.iter().enumerate().filter(|(_, operation)| operation.outcome == Outcome::Done)
     {
@@ -49,6 +51,14 @@ pub fn check_register(history: &[Operation]) -> Anomalies {
                 && write.outcome != Outcome::NotDone
                 && write.start_us <= operation.end_us
         };
+        if let Some((version, write)) = version.zip(write) {
+            if !matches!(write.action, Action::Write { key: written, .. } if written == key) {
+                anomalies.foreign_values.add([version, index]);
+            } else if write.outcome == Outcome::NotDone && !write.repeated && visible_refusals.insert(version)
+            {
+                anomalies.visible_refusals.add([version, index]);
+            }
+        }
         if value.is_some() && !write.is_some_and(is_source) {
             register.impossible_read.get_or_insert(version.into_iter().chain([index]).collect());
         } else if operation.action.is_write() || write.is_none_or(|write| !write.repeated) {
@@ -56,10 +66,12 @@ pub fn check_register(history: &[Operation]) -> Anomalies {
             register.add(index, version);
         }
     }
-    let mut anomalies = Anomalies::default();
     for register in registers.into_values() {
         register.find_stale_reads(&mut anomalies);
         register.check_sessions(&mut anomalies);
+        if let Some(proof) = register.divergence() {
+            anomalies.diverged.add(proof);
+        }
         let conflict = || zones::conflict(history, register.zones.into_values().collect());
         if let Some(proof) = register.impossible_read.or_else(conflict) {
             anomalies.not_linearizable.add(proof);
@@ -118,10 +130,37 @@ impl<'h> Register<'h> {
             if let Some(&write) = first_to_end.get(not_later)
                 && history[write].end_us < history[read].start_us
             {
-                let staleness_us = history[read].start_us - history[write].end_us;
+                let staleness_us = history[read].start_us.abs_diff(history[write].end_us);
                 anomalies.stale.push(Missed { read, write, staleness_us, returned: written_by.operation() });
             }
         }
+    }
+
+    /// Finds three final reads, one after the other, of which only the second has another version. Two versions alone are
+    /// no proof, since a write with an unknown outcome may take effect between them.
+    fn divergence(&self) -> Option<[usize; 3]> {
+        let history = self.history;
+        let finals = || self.done.iter().copied().filter(|(index, _)| history[*index].is_final);
+        // For each version, the read that ends first and the one that starts last.
+        let mut outermost: BTreeMap<Version, [usize; 2]> = BTreeMap::new();
+        for (read, version) in finals() {
+            let [first, last] = outermost.entry(version).or_insert([read, read]);
+            if history[read].end_us < history[*first].end_us {
+                *first = read;
+            }
+            if history[read].start_us > history[*last].start_us {
+                *last = read;
+            }
+        }
+
+        finals().find_map(|(read, version)| {
+            let (_, [first, last]) = outermost.iter().find(|(other, [first, last])| {
+                **other != version
+                    && history[*first].end_us < history[read].start_us
+                    && history[read].end_us < history[*last].start_us
+            })?;
+            Some([*first, read, *last])
+        })
     }
 
     fn check_sessions(&self, anomalies: &mut Anomalies) {

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-use crate::history::{Action, Anomalies, Missed, Operation, Outcome, Value, Writes};
+use crate::history::{Action, Anomalies, Missed, Operation, Outcome, Value, Violations, Writes};
 
 /// Finds the anomalies in the history of a set.
 pub fn check_set(history: &[Operation]) -> Anomalies {
@@ -23,7 +23,7 @@ pub fn check_set(history: &[Operation]) -> Anomalies {
         let by_this_read = |first: Acknowledgement| Missed {
             read: index,
             write: first.write,
-            staleness_us: operation.start_us - first.at_us,
+            staleness_us: operation.start_us.abs_diff(first.at_us),
             returned: None,
         };
         anomalies.stale.extend(gaps.iter().cloned().filter_map(missed).min().map(by_this_read));
@@ -46,7 +46,64 @@ pub fn check_set(history: &[Operation]) -> Anomalies {
         }
         session.add(index, &operation.action);
     }
+    anomalies.visible_refusals = visible_refusals(history);
+    anomalies.diverged = diverged(history, &writes);
     anomalies
+}
+
+/// The reads that have a result, with their indexes.
+fn reads(history: &[Operation]) -> impl Iterator<Item = (usize, &Operation)> {
+    history.iter().enumerate().filter(|(_, read)| read.outcome == Outcome::Done && !read.action.is_write())
+}
+
+fn visible_refusals(history: &[Operation]) -> Violations {
+    let mut unseen = BTreeMap::new();
+    for (index, operation) in history.iter().enumerate() {
+        if let Action::Write { value, .. } = operation.action
+            && operation.outcome == Outcome::NotDone
+            && !operation.repeated
+        {
+            unseen.insert(value, index);
+        }
+    }
+
+    let mut violations = Violations::default();
+    for (index, read) in reads(history) {
+        for values in read.action.values_seen() {
+            for (_, write) in unseen.extract_if(values, |_, _| true) {
+                violations.add([write, index]);
+            }
+        }
+    }
+    violations
+}
+
+/// Finds the items that one final read has, and a later one lacks. The other order is no proof, since a write with an
+/// unknown outcome may take effect between the two.
+fn diverged(history: &[Operation], writes: &Writes) -> Violations {
+    let mut by_start: Vec<(usize, &Operation)> = reads(history).filter(|(_, read)| read.is_final).collect();
+    let mut by_end = by_start.clone();
+    by_start.sort_by_key(|(_, read)| read.start_us);
+    by_end.sort_by_key(|(_, read)| read.end_us);
+
+    let mut ended = by_end.into_iter().peekable();
+    let mut seen_by: BTreeMap<Value, usize> = BTreeMap::new();
+    let mut reported = BTreeSet::new();
+    let mut violations = Violations::default();
+    for (index, read) in by_start {
+        while let Some((earlier, operation)) = ended.next_if(|(_, earlier)| earlier.end_us < read.start_us) {
+            seen_by
+                .extend(operation.action.values_seen().into_iter().flatten().map(|value| (value, earlier)));
+        }
+        for (value, earlier) in
+            gaps(&read.action, writes.end()).into_iter().flat_map(|gap| seen_by.range(gap))
+        {
+            if reported.insert(*value) {
+                violations.add(writes.get(*value).into_iter().chain([*earlier, index]));
+            }
+        }
+    }
+    violations
 }
 
 /// The values below `end` that a read shows to be absent.
@@ -54,7 +111,7 @@ fn gaps(action: &Action, end: Value) -> Vec<Range<Value>> {
     let mut gaps = Vec::new();
     match action {
         Action::Find { value, found: false } => gaps.push(*value..end.min(value.saturating_add(1))),
-        Action::List { ranges, .. } => {
+        Action::List { ranges, partial: false, .. } => {
             let mut next = 0;
             for [first, last] in ranges {
                 gaps.push(next..end.min(*first));
@@ -62,7 +119,10 @@ fn gaps(action: &Action, end: Value) -> Vec<Range<Value>> {
             }
             gaps.push(next..end);
         }
-        Action::Find { found: true, .. } | Action::Write { .. } | Action::Read { .. } => {}
+        Action::Find { found: true, .. }
+        | Action::List { partial: true, .. }
+        | Action::Write { .. }
+        | Action::Read { .. } => {}
     }
     gaps.retain(|gap| !gap.is_empty());
     gaps
@@ -102,7 +162,7 @@ impl Session {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Acknowledgement {
-    at_us: u64,
+    at_us: i64,
     write: usize,
 }
 

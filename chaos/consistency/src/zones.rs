@@ -12,7 +12,7 @@ pub(crate) enum Moment {
     /// Before the history, when the register got its first value.
     Initial,
     At {
-        us: u64,
+        us: i64,
         operation: usize,
     },
     /// The end of a write whose outcome is unknown.

@@ -10,7 +10,7 @@ use skein_consistency::{Action, Anomalies, Operation, Outcome, Value, check_regi
 struct Draw {
     client: u32,
     /// The time from its start to its effect, and from there to its end.
-    times: [u64; 2],
+    times: [i64; 2],
     is_write: bool,
     outcome: Outcome,
     /// Selects a key, an item, and what becomes of an unknown write.
@@ -20,7 +20,7 @@ struct Draw {
 fn draws(most: usize) -> impl Strategy<Value = Vec<Draw>> {
     let outcome =
         prop_oneof![6 => Just(Outcome::Done), 1 => Just(Outcome::NotDone), 1 => Just(Outcome::Unknown)];
-    let draw = (0..4_u32, [0..8_u64, 0..8_u64], any::<bool>(), outcome, 0..1_000_u32);
+    let draw = (0..4_u32, [0..8_i64, 0..8_i64], any::<bool>(), outcome, 0..1_000_u32);
     let draw = draw.prop_map(|(client, times, is_write, outcome, choice)| Draw {
         client,
         times,
@@ -31,7 +31,7 @@ fn draws(most: usize) -> impl Strategy<Value = Vec<Draw>> {
     prop::collection::vec(draw, 0..most)
 }
 
-fn done(client: u32, start_us: u64, action: Action) -> Operation {
+fn done(client: u32, start_us: i64, action: Action) -> Operation {
     Operation {
         client,
         start_us,
@@ -67,7 +67,7 @@ fn correct(draws: &[Draw], keys: u32) -> Vec<Operation> {
             effects.push((start_us + before, index));
         }
         if repeated || (is_write && outcome == Outcome::Unknown && choice < 500) {
-            effects.push((start_us + u64::from(choice % 50), index));
+            effects.push((start_us + i64::from(choice % 50), index));
         }
         history.push(Operation { end_us, outcome, repeated, ..done(client, start_us, action) });
     }
@@ -88,7 +88,7 @@ fn correct(draws: &[Draw], keys: u32) -> Vec<Operation> {
 fn followed_by(history: &[Operation], actions: &[(u32, Action)]) -> Vec<Operation> {
     let end_us = history.iter().map(|operation| operation.end_us).max().unwrap_or(0);
     let more = actions.iter().zip(1..).map(|((client, action), number)| Operation {
-        is_final: number == actions.len() as u64,
+        is_final: number == actions.len() as i64,
         ..done(10 + client, end_us + 100 * number, action.clone())
     });
     history.iter().cloned().chain(more).collect()
@@ -118,11 +118,11 @@ impl porcupine_rs::Model for Oracle {
 fn oracle_accepts<'h>(history: impl Iterator<Item = &'h Operation>) -> bool {
     let operations = history.filter_map(|operation| {
         let return_time = match operation.outcome {
-            Outcome::Done => operation.end_us as i64 * 2 + 1,
+            Outcome::Done => operation.end_us * 2 + 1,
             Outcome::Unknown if operation.action.is_write() => i64::MAX,
             Outcome::Unknown | Outcome::NotDone => return None,
         };
-        let call_time = operation.start_us as i64 * 2;
+        let call_time = operation.start_us * 2;
         Some(porcupine_rs::Operation::<Oracle> {
             client_id: None,
             call_time,
@@ -209,6 +209,78 @@ fn last_of_a_million_operations_is_found_to_be_stale() {
     };
     let register = check_register(&history(|value| Action::Read { key: 0, value: Some(value) }));
     assert_eq!(register.not_linearizable.proof, [999_996, 999_998, 1_000_000]);
-    let set = check_set(&history(|value| Action::List { ranges: vec![[0, value]], twice: Vec::new() }));
+    let set = check_set(&history(|value| Action::List {
+        ranges: vec![[0, value]],
+        twice: Vec::new(),
+        partial: false,
+    }));
     assert_eq!(Vec::from_iter(set.stale.iter().map(|missed| missed.proof())), [[999_998, 1_000_000]]);
+}
+
+/// One operation after the other, by different clients. All reads are final.
+fn in_turn(operations: &[(Outcome, Action)]) -> Vec<Operation> {
+    let numbered = operations.iter().cloned().zip(0..);
+    let operations = numbered.map(|((outcome, action), client)| Operation {
+        outcome,
+        is_final: !action.is_write(),
+        ..done(client, i64::from(client) * 10, action)
+    });
+    operations.collect()
+}
+
+fn write(outcome: Outcome, value: Value) -> (Outcome, Action) {
+    (outcome, Action::Write { key: 0, value })
+}
+
+fn read(key: u32, value: Value) -> (Outcome, Action) {
+    (Outcome::Done, Action::Read { key, value: Some(value) })
+}
+
+fn list(values: &[Value]) -> (Outcome, Action) {
+    (Outcome::Done, Action::list(values.to_vec()))
+}
+
+#[test]
+fn refused_write_that_is_read_counts_once_unless_it_was_repeated() {
+    let mut set =
+        in_turn(&[write(Outcome::NotDone, 1), write(Outcome::Unknown, 2), list(&[1, 2]), list(&[1, 2])]);
+    let mut register =
+        in_turn(&[write(Outcome::NotDone, 1), write(Outcome::Unknown, 2), read(0, 1), read(0, 1)]);
+    for found in [check_set(&set), check_register(&register)] {
+        assert_eq!((found.visible_refusals.count, found.visible_refusals.proof), (1, vec![0, 2]));
+    }
+
+    set[0].repeated = true;
+    register[0].repeated = true;
+    assert_eq!(check_set(&set).visible_refusals.count + check_register(&register).visible_refusals.count, 0);
+}
+
+#[test]
+fn value_of_another_key_is_found() {
+    let found = check_register(&in_turn(&[write(Outcome::Done, 1), read(0, 1), read(1, 1)]));
+    assert_eq!((found.foreign_values.count, found.foreign_values.proof), (1, vec![0, 2]));
+}
+
+#[test]
+fn replicas_that_differ_are_told_from_a_write_that_takes_effect_late() {
+    let unknown = |value| write(Outcome::Unknown, value);
+    let set = |reads: [&[Value]; 3]| {
+        check_set(&in_turn(&[unknown(1), list(reads[0]), list(reads[1]), list(reads[2])])).diverged.proof
+    };
+    let register = |values: [Value; 3]| {
+        let [first, second, third] = values.map(|value| read(0, value));
+        check_register(&in_turn(&[unknown(1), unknown(2), first, second, third])).diverged.proof
+    };
+
+    assert_eq!(set([&[], &[1], &[]]), [0, 2, 3]);
+    assert_eq!(register([1, 2, 1]), [2, 3, 4]);
+    assert!(set([&[], &[1], &[1]]).is_empty() && register([1, 2, 2]).is_empty());
+}
+
+#[test]
+fn partial_list_proves_no_absence() {
+    let partial = Action::List { ranges: vec![[2, 2]], twice: Vec::new(), partial: true };
+    let history =
+        in_turn(&[write(Outcome::Done, 1), write(Outcome::Done, 2), list(&[1, 2]), (Outcome::Done, partial)]);
+    assert_eq!(check_set(&history), Anomalies::default());
 }

@@ -172,8 +172,8 @@ impl ProofStep {
     pub(crate) fn span_ms(proof: &[Self]) -> Option<[u64; 2]> {
         let operations = || proof.iter().map(|step| &step.operation.operation);
         Some([
-            operations().next()?.start_us / 1_000,
-            operations().map(|operation| operation.end_us).max()?.div_ceil(1_000),
+            operations().next()?.start_us.unsigned_abs() / 1_000,
+            operations().map(|operation| operation.end_us.unsigned_abs()).max()?.div_ceil(1_000),
         ])
     }
 }

@@ -68,7 +68,7 @@ pub(crate) fn operations(history: &[OperationRecord]) -> Vec<Operation> {
 
 impl Analysis {
     pub(crate) fn of(kind: WorkloadKind, history: &[OperationRecord]) -> Self {
-        let Anomalies { stale, lost, duplicates, missed_own_writes, steps_back, not_linearizable } =
+        let Anomalies { stale, lost, duplicates, missed_own_writes, steps_back, not_linearizable, .. } =
             kind.check(&operations(history));
         let mut analysis =
             Self { duplicates, missed_own_writes, steps_back, not_linearizable, ..Self::default() };
@@ -117,7 +117,7 @@ impl WorkloadRecord {
             }
             (Action::Read { value: None, .. }, _) => "read no value of this run".to_owned(),
             (Action::Find { value, found: false }, _) => format!("did not find {}", text(value)),
-            (Action::List { ranges, twice }, _) => {
+            (Action::List { ranges, twice, .. }, _) => {
                 let count: u32 = ranges.iter().map(|[first, last]| last - first + 1).sum();
                 let shown = about.map(|value| {
                     match ranges.iter().any(|[first, last]| (first..=last).contains(&&value)) {

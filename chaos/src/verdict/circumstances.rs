@@ -34,7 +34,10 @@ impl Period {
     }
 
     fn of_operation(record: &OperationRecord) -> Self {
-        Self::new(record.operation.start_us / 1_000, record.operation.end_us / 1_000)
+        Self::new(
+            record.operation.start_us.unsigned_abs() / 1_000,
+            record.operation.end_us.unsigned_abs() / 1_000,
+        )
     }
 
     fn distance(self, at_ms: i64) -> Distance {

@@ -211,15 +211,18 @@ impl<'r> Judge<'r> {
         let limit_ms = self.workload.expect.answered_within?.as_millis() as u64;
         let history = &self.workload.history;
         let is_excused = |record: &OperationRecord| {
-            let from_ms = (record.operation.start_us / 1_000).saturating_sub(AFTERMATH_MS);
-            let to_ms = (record.operation.end_us / 1_000).min(record.operation.start_us / 1_000 + limit_ms);
+            let from_ms = (record.operation.start_us.unsigned_abs() / 1_000).saturating_sub(AFTERMATH_MS);
+            let to_ms = (record.operation.end_us.unsigned_abs() / 1_000)
+                .min(record.operation.start_us.unsigned_abs() / 1_000 + limit_ms);
             let mut steps = self.run.steps.iter().filter(|step| step.role == StepRole::Step);
             record.hindered
                 || self.run.faults.iter().any(|fault| !fault.of_dependency && fault.overlaps(from_ms, to_ms))
                 || steps.any(|step| step.at_ms <= to_ms && step.ended_ms.is_none_or(|ended| ended >= from_ms))
         };
-        let slow =
-            self.select(|record| record.operation.end_us - record.operation.start_us > limit_ms * 1_000);
+        let slow = self.select(|record| {
+            record.operation.end_us.unsigned_abs() - record.operation.start_us.unsigned_abs()
+                > limit_ms * 1_000
+        });
         let (excused, late): (Vec<usize>, Vec<usize>) =
             slow.into_iter().partition(|index| is_excused(&history[*index]));
         let mut observed = format!("{} of {} operations took longer", late.len(), history.len());

@@ -161,6 +161,6 @@ impl<'a> Recorder<'a> {
     }
 }
 
-fn micros(time: Duration) -> u64 {
-    time.as_micros() as u64
+fn micros(time: Duration) -> i64 {
+    time.as_micros() as i64
 }
