@@ -12,8 +12,8 @@ use skein_model::{AppName, MachineId, NodeName, RegionCode, TraceId};
 
 pub use self::finding::{Answer, Finding, Outcome, ProofStep, Verdicts};
 pub use self::log::{LogEntry, RunLogs};
-pub(crate) use self::workload::operations;
 pub use self::workload::{Analysis, OperationRecord, WorkloadRecord};
+pub(crate) use self::workload::{Cap, ListSize, Phase, operations};
 use crate::scenario::{Expect, StepRole};
 
 /// A finished run. All times are in milliseconds since its load began.

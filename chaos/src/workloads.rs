@@ -7,7 +7,7 @@ mod register;
 pub(crate) mod requests;
 mod set;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::ops::Deref;
 
@@ -46,6 +46,9 @@ pub trait Kind: Sync {
         rng: &mut Seed,
     ) -> Action;
 
+    /// The reads that should show an acknowledged write, one for each request of the workload.
+    fn reads_of(&self, workload: &Workload, write: Written) -> Vec<Action>;
+
     /// The reads that show all data.
     fn final_reads(&self, workload: &Workload, ledger: &Ledger) -> Vec<Action>;
 
@@ -72,7 +75,11 @@ pub struct Written {
 /// What the clients of a workload have written so far.
 #[derive(Debug, Default)]
 pub struct Ledger {
-    last_value: Value,
+    /// The key of each value, from the value 1 on.
+    keys: Vec<u32>,
+    pub(crate) acknowledged: BTreeSet<Value>,
+    /// The writes that the app has refused.
+    pub(crate) refused: BTreeSet<Value>,
     /// The acknowledged items that `read` can ask for, with their ids if it needs them.
     pub(crate) readable: BTreeMap<Value, String>,
 }
@@ -80,8 +87,21 @@ pub struct Ledger {
 impl Ledger {
     /// A write of a value that no other write has.
     pub(crate) fn new_write(&mut self, key: u32) -> Action {
-        self.last_value += 1;
-        Action::Write { key, value: self.last_value }
+        Action::Write { key, value: self.new_value(key) }
+    }
+
+    pub(crate) fn new_value(&mut self, key: u32) -> Value {
+        self.keys.push(key);
+        self.last_value()
+    }
+
+    pub(crate) fn last_value(&self) -> Value {
+        self.keys.len() as Value
+    }
+
+    /// The key that a value was written to; `None` if it never was.
+    pub(crate) fn key_of(&self, value: Value) -> Option<u32> {
+        self.keys.get(value.checked_sub(1)? as usize).copied()
     }
 }
 

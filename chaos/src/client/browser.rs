@@ -90,6 +90,11 @@ impl Browser {
         }
     }
 
+    /// Sends a request, and follows no redirect.
+    pub(crate) async fn send_once(&mut self, template: &RequestTemplate) -> Result<Response, Problem> {
+        self.fetch(&self.prepare(template)?).await.response
+    }
+
     /// Follows a link with the headers of `template`.
     pub(crate) async fn open(&mut self, link: Url, template: &RequestTemplate) -> Exchange {
         match self.prepare(template).and_then(|request| self.retarget(request.into_get(), link.clone())) {

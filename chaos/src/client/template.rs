@@ -230,10 +230,14 @@ impl RequestTemplate {
 
     /// Whether this request for set-up is sent again when the login has ended. Others may create what the workload uses.
     pub(crate) fn renews_login(&self) -> bool {
-        let fields: Vec<&str> = self.form.iter().flat_map(BTreeMap::keys).map(String::as_str).collect();
         let only_reads = self.method.is_safe() && self.form.is_none();
+        self.again.unwrap_or_else(|| only_reads || self.sends_credentials())
+    }
+
+    pub(crate) fn sends_credentials(&self) -> bool {
+        let fields: Vec<&str> = self.form.iter().flat_map(BTreeMap::keys).map(String::as_str).collect();
         let body = self.body.outline() + &fields.join(" ");
-        self.again.unwrap_or_else(|| only_reads || login::has_credentials(&self.path.outline(), &body))
+        self.again == Some(true) || login::has_credentials(&self.path.outline(), &body)
     }
 
     /// The body as the scenario has it. Its variables, which may be secrets, are not filled in.

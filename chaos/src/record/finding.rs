@@ -170,11 +170,8 @@ impl Finding {
 impl ProofStep {
     /// The first start and the last end of a proof.
     pub(crate) fn span_ms(proof: &[Self]) -> Option<[u64; 2]> {
-        let operations = || proof.iter().map(|step| &step.operation.operation);
-        Some([
-            operations().next()?.start_us.unsigned_abs() / 1_000,
-            operations().map(|operation| operation.end_us.unsigned_abs()).max()?.div_ceil(1_000),
-        ])
+        let spans = || proof.iter().map(|step| step.operation.span_ms());
+        Some([spans().next()?[0], spans().map(|[_, end]| end).max()?])
     }
 }
 

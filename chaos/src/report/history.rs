@@ -20,7 +20,11 @@ pub(super) fn plots(workload: &WorkloadRecord, axis: Axis<'_>) -> Markup {
     ];
     let operations = outcomes.map(|(outcome, name, color)| {
         let mut values = vec![0.0; axis.seconds];
-        for record in workload.history.iter().filter(|record| record.operation.outcome == outcome) {
+        for record in workload
+            .history
+            .iter()
+            .filter(|record| record.operation.outcome == outcome && record.operation.start_us >= 0)
+        {
             values[((record.operation.start_us / 1_000_000) as usize).min(axis.seconds - 1)] += 1.0;
         }
         Series { name, values, color: Some(color) }
@@ -45,9 +49,12 @@ struct Row<'r> {
 /// Draws a row for each operation of a proof, and for each fault of that time.
 pub(super) fn proof(proof: &[ProofStep], run: &RunRecord) -> Markup {
     let Some([from_ms, to_ms]) = ProofStep::span_ms(proof) else { return html! {} };
-    let margin_s = (to_ms - from_ms).max(1) as f64 / 1e4;
-    let left_s = (from_ms as f64 / 1e3 - margin_s).max(0.0);
-    let right_s = to_ms as f64 / 1e3 + margin_s;
+    let operations = || proof.iter().map(|step| &step.operation.operation);
+    let first_s = operations().map(|operation| operation.start_us).min().unwrap_or_default() as f64 / 1e6;
+    let last_s = operations().map(|operation| operation.end_us).max().unwrap_or_default() as f64 / 1e6;
+    let margin_s = (last_s - first_s).max(1e-3) / 10.0;
+    let left_s = first_s - margin_s;
+    let right_s = last_s + margin_s;
     let x = |second: f64| ((second - left_s) / (right_s - left_s)).clamp(0.0, 1.0) * WIDTH;
     let faults = run.faults.iter().filter(|fault| fault.overlaps(from_ms, to_ms)).map(|fault| Row {
         class: "lane",

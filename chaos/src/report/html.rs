@@ -190,8 +190,7 @@ fn plots(run: &RunRecord) -> Markup {
     });
     let answers: Vec<Series<'_>> = answers.collect();
     let last_operations = run.workloads.iter().filter_map(|workload| workload.history.last());
-    let of_workloads =
-        last_operations.map(|last| last.operation.end_us.unsigned_abs().div_ceil(1_000_000) as usize);
+    let of_workloads = last_operations.map(|last| last.span_ms()[1].div_ceil(1_000) as usize);
     let longest =
         traffic.answers.values().map(Vec::len).chain(of_workloads).chain([traffic.seconds.len()]).max();
     let axis = Axis { seconds: longest.unwrap_or_default().max(1), faults: &run.faults, steps: &run.steps };

@@ -6,6 +6,8 @@ use std::path::PathBuf;
 use skein_api_client::CallError;
 use skein_model::{AppName, NodeName, RegionCode};
 
+use super::workload::Unfit;
+
 /// The reasons why a scenario can't be run on a cluster.
 #[derive(Debug, thiserror::Error)]
 pub enum RunError {
@@ -26,8 +28,9 @@ pub enum RunError {
     /// The memory and the open files of a node could not be read.
     #[error("read the resources of {node} below /proc: {cause}")]
     Resources { node: NodeName, cause: io::Error },
-    #[error("the request `{request}` for the set-up of a client in {region} {problem}")]
-    Setup { request: String, region: RegionCode, problem: String },
+    /// The calibration of a workload has failed.
+    #[error("can't judge the workload `{workload}`: {unfit}\n  the end of the log of {app}:\n    {}", log.join("\n    "))]
+    CannotJudge { workload: String, unfit: Box<Unfit>, app: AppName, log: Vec<String> },
     #[error(
         "the apps are not ready: {probe} has not succeeded within {within}, which `within` sets. The last attempt: {last}"
     )]

@@ -50,7 +50,7 @@ use self::context::Context;
 use self::state::RunState;
 use self::target::Targets;
 use self::traffic::millis;
-use self::workload::WorkloadRun;
+use self::workload::{Limits, Presence, WorkloadRun};
 use crate::record::{RunRecord, TimelineEntry, TimelineEntryKind, Verdicts, WorkloadRecord, Writes};
 use crate::scenario::Scenario;
 use crate::units::seconds;
@@ -84,18 +84,18 @@ pub async fn run(
     scenario.expect.agree_within += pace.lateness;
     let scenario = &scenario;
 
-    let preparation = wait_until_ready(scenario, &client, &options, display).await?;
+    let mut preparation = Preparation { entries: Vec::new(), display };
+    wait_until_ready(scenario, &client, &options, &mut preparation).await?;
     let app_logs = logs::Follower::start(&client, scenario, pace).await?;
     let targets = target::find(&client, scenario).await?;
-    let workloads =
-        scenario.workloads.iter().map(|workload| WorkloadRun::set_up(workload, &targets, &client));
-    let mut workloads = try_join_all(workloads).await?;
+    let mut workloads = calibrate(scenario, &targets, &client, &mut preparation).await?;
+    let presence = Presence::of(&client, scenario).await?;
     let clients = requests::clients(&scenario.loads, &targets)?;
     cluster_store::make_app(&client, &options.scratch_app).await?;
     let resources_before = resources::read(&cluster.nodes)?;
     let mut logs = counts::Logs::before_load(&cluster.nodes)?;
     let mut state = state_before(cluster, scenario, &targets);
-    state.timeline = preparation;
+    state.timeline = preparation.entries;
     // The first observation, with which later ones are compared.
     state.on_observation(observe::observe_once(&client, &cluster.nodes, Instant::now()).await);
 
@@ -111,8 +111,7 @@ pub async fn run(
         pace.write_interval,
     ));
     timeline::play(&context, &mut workloads, clients, &mut state, display).await;
-    let workloads =
-        join_all(workloads.into_iter().map(|workload| workload.finish(began, &state.regions))).await;
+    let workloads = finish_workloads(&context, workloads, &presence, &state, display).await?;
 
     let at = began.elapsed();
     logs.add_new_nodes(&context.client.testbed().await?.nodes);
@@ -135,25 +134,80 @@ pub async fn run(
     Ok(record)
 }
 
-/// Runs the probes of the scenario. Returns the entries of the time line that tell how long they took.
+/// What happens before the time of the scenario begins.
+struct Preparation<'d> {
+    entries: Vec<TimelineEntry>,
+    display: &'d mut dyn FnMut(RunProgress),
+}
+
+impl Preparation<'_> {
+    fn note(&mut self, kind: TimelineEntryKind, text: String) {
+        let entry = TimelineEntry { at_ms: 0, kind, text };
+        (self.display)(RunProgress::TimelineEntry(entry.clone()));
+        self.entries.push(entry);
+    }
+}
+
+/// Runs the probes of the scenario.
 async fn wait_until_ready(
     scenario: &Scenario,
     client: &Client,
     options: &RunOptions,
-    display: &mut dyn FnMut(RunProgress),
-) -> Result<Vec<TimelineEntry>, RunError> {
-    let mut entries = Vec::new();
-    let mut note = |kind, text| {
-        let entry = TimelineEntry { at_ms: 0, kind, text };
-        display(RunProgress::TimelineEntry(entry.clone()));
-        entries.push(entry);
-    };
+    preparation: &mut Preparation<'_>,
+) -> Result<(), RunError> {
     for ready in &scenario.ready {
-        note(TimelineEntryKind::Seen, format!("waiting for {}", ready.probe));
+        preparation.note(TimelineEntryKind::Seen, format!("waiting for {}", ready.probe));
         let took = ready::wait(ready, client, &options.commands(client)).await?;
-        note(TimelineEntryKind::Recovered, format!("ready after {}", seconds(millis(took))));
+        preparation.note(TimelineEntryKind::Recovered, format!("ready after {}", seconds(millis(took))));
     }
-    Ok(entries)
+    Ok(())
+}
+
+/// Sets up the clients of each workload, and tries them without faults.
+async fn calibrate<'s>(
+    scenario: &'s Scenario,
+    targets: &Targets,
+    client: &Client,
+    preparation: &mut Preparation<'_>,
+) -> Result<Vec<WorkloadRun<'s>>, RunError> {
+    if scenario.workloads.is_empty() {
+        return Ok(Vec::new());
+    }
+    let began = Instant::now();
+    preparation.note(
+        TimelineEntryKind::Seen,
+        "waiting for the calibration: logins, writes and reads without faults".into(),
+    );
+
+    let workloads = scenario.workloads.iter();
+    let workloads = try_join_all(
+        workloads.map(|workload| WorkloadRun::prepare(workload, targets, client, Limits::USUAL)),
+    )
+    .await?;
+    preparation
+        .note(TimelineEntryKind::Recovered, format!("calibrated after {}", seconds(millis(began.elapsed()))));
+    Ok(workloads)
+}
+
+/// Examines the apps of the workloads after healing. `presence` is that before the load.
+async fn finish_workloads(
+    context: &Context<'_>,
+    workloads: Vec<WorkloadRun<'_>>,
+    presence: &Presence,
+    state: &RunState,
+    display: &mut dyn FnMut(RunProgress),
+) -> Result<Vec<WorkloadRecord>, RunError> {
+    if workloads.is_empty() {
+        return Ok(Vec::new());
+    }
+    let exempt = Presence::of(&context.client, context.scenario).await?.lost_since(presence);
+    display(RunProgress::TimelineEntry(TimelineEntry {
+        at_ms: millis(context.clock.elapsed()),
+        kind: TimelineEntryKind::Seen,
+        text: "waiting for the app to settle: each region reads everything, and writes again".into(),
+    }));
+
+    Ok(join_all(workloads.into_iter().map(|workload| workload.finish(&exempt, &state.regions))).await)
 }
 
 /// The state before the first observation.

@@ -67,9 +67,7 @@ async fn repeat(
 
 async fn send(ready: &Ready, request: &ReadyRequest, browser: &mut Browser) -> Option<String> {
     let region = browser.region;
-    let exchange = browser.send(&request.template).await;
-    // A probe judges the first answer, so a redirect counts as it is.
-    let answer = match &exchange.hops[0].response {
+    let answer = match browser.send_once(&request.template).await {
         Ok(answer) => answer,
         Err(problem) => return Some(format!("from {region}, it failed: {}", problem.text)),
     };

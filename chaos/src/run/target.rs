@@ -43,6 +43,15 @@ impl Targets {
         Ok(())
     }
 
+    /// The endpoint of an app for a client in a region, and then those of the other apps that it may be sent to.
+    pub(crate) fn reachable(&self, app: &AppName, region: RegionCode) -> Vec<&Endpoint> {
+        let others = self.endpoints.iter().filter(|((other, from), _)| other != app && *from == region);
+        [&self.endpoints[&(app.clone(), region)]]
+            .into_iter()
+            .chain(others.map(|(_, endpoint)| endpoint))
+            .collect()
+    }
+
     /// The app that a load calls, if it is in the same private network as the app of the load.
     pub(crate) fn reachable_callee<'l>(&self, load: &'l Load) -> Option<&'l AppName> {
         let called = &load.calls.as_ref()?.app;
@@ -53,7 +62,23 @@ impl Targets {
 /// Asks the cluster about the apps of the loads and workloads.
 pub(crate) async fn find(client: &Client, scenario: &Scenario) -> Result<Targets, RunError> {
     let calls: Vec<&CalledMachine> = scenario.loads.iter().filter_map(|load| load.calls.as_ref()).collect();
-    find_apps(client, &Vec::from_iter(scenario.clients()), &calls).await
+    let mut targets = find_apps(client, &Vec::from_iter(scenario.clients()), &calls).await?;
+
+    // A redirect may lead to another app of the scenario, such as one for logins.
+    let regions: BTreeSet<RegionCode> =
+        scenario.workloads.iter().flat_map(|workload| workload.from.clone()).collect();
+    let regions = Vec::from_iter(regions);
+    let has_workload_alone = |app: &AppName| scenario.workloads.iter().all(|workload| workload.app == *app);
+    for app in scenario.apps.iter().map(|app| &app.name).filter(|app| !has_workload_alone(app)) {
+        match find_apps(client, &[(app, &regions)], &[]).await {
+            Ok(found) => targets.endpoints.extend(found.endpoints),
+            // It serves no HTTP, has no public address, or is deployed by a later step.
+            Err(RunError::NoService { .. } | RunError::NoApp { .. }) => {}
+            Err(RunError::Call(error)) if error.status().is_some_and(|status| status < 500) => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(targets)
 }
 
 /// Asks the cluster about apps that get requests from these regions, and about the Machines that they call.

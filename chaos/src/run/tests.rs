@@ -18,7 +18,7 @@ use super::traffic::Finished;
 use crate::client::Problem;
 use crate::node_metrics::NodeMetrics;
 use crate::observation::{NodeReport, Observation};
-use crate::record::{Outcome, RunRecord, Verdicts};
+use crate::record::{Finding, Outcome, RunRecord, Verdicts, WorkloadRecord};
 use crate::scenario::{Counted, ExpectedCount, Scenario, parse};
 use crate::verdict::judge;
 
@@ -196,6 +196,12 @@ fn broken(record: &RunRecord) -> Vec<String> {
 const KILL: &str = "[[fault]]\nat = \"3s\"\nfor = \"5s\"\ninject = \"kill nrt-1\"\n";
 
 /// A POST that the app has confirmed.
+/// The findings about a workload in a run without faults.
+pub(super) fn findings_of(workload: WorkloadRecord) -> Vec<Finding> {
+    let record = RunRecord { workloads: vec![workload], ..Observed::new("").end() };
+    judge(&record).survived.into_iter().filter(|finding| finding.id.starts_with("workload.")).collect()
+}
+
 fn acknowledged_write(app: &str, id: &str) -> Finished {
     Finished {
         load: 0,

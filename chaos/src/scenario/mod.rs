@@ -39,6 +39,7 @@ pub use types::{
     AppSpec, CalledMachine, ClusterSpec, Command, DeployOptions, Load, Probe, Ready, ReadyRequest,
     SAMPLE_APP, Scenario, StandIn, Step, StepRole, TimedFault, WritesPlace,
 };
+pub(crate) use workload::Paging;
 pub use workload::{Guarantees, Workload};
 
 pub use crate::workloads::WorkloadKind;

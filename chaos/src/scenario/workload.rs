@@ -9,7 +9,7 @@ use skein_model::{AppName, RegionCode};
 
 use super::table::Table;
 use super::{request, value};
-use crate::client::{RequestTemplate, Source, Template};
+use crate::client::{RequestTemplate, Source, Success, Template};
 use crate::millis;
 use crate::workloads::{Restriction, WorkloadKind};
 
@@ -20,7 +20,6 @@ const RATE: f64 = 20.0;
 const CLIENTS: u32 = 2;
 const KEYS: u32 = 3;
 const TIMEOUT: Duration = Duration::from_secs(5);
-const SETTLE: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Clone, PartialEq)]
 pub struct Workload {
@@ -41,14 +40,28 @@ pub struct Workload {
     /// Reads a key or an item. A set has this or `list`, or both.
     pub(crate) read: Option<RequestTemplate>,
     pub(crate) list: Option<RequestTemplate>,
+    /// How `list` gets its further pages.
+    pub(crate) paging: Paging,
     /// Where the answer to a write has the id of its item, in the order in which to look.
     pub(crate) id: Vec<Source>,
     /// The text before and after a value that counts in an answer.
     pub(crate) pattern: Option<[String; 2]>,
     pub(crate) timeout: Duration,
-    /// How long the final reads are repeated while they fail or miss a write.
-    pub(crate) settle: Duration,
+    /// How long the app is watched after healing, for late effects.
+    pub(crate) settle: Option<Duration>,
     pub(crate) expect: Guarantees,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Paging {
+    /// Each page links to the next, if there is one.
+    Links,
+    /// `{page}` counts from this number.
+    Number { first: u32 },
+    /// `{offset}` is the number of items on the earlier pages. Only those of JSON can be counted.
+    Offset { page_size: Option<u32> },
+    /// `{cursor}` is taken from the previous page.
+    Cursor(Source),
 }
 
 /// What must hold for a history.
@@ -56,6 +69,14 @@ pub struct Workload {
 pub struct Guarantees {
     pub no_lost_writes: bool,
     pub no_duplicates: bool,
+    #[serde(default)]
+    pub writes_again: bool,
+    #[serde(default)]
+    pub no_refused_writes: bool,
+    #[serde(default)]
+    pub no_foreign_values: bool,
+    #[serde(default)]
+    pub replicas_converge: bool,
     pub read_your_writes: bool,
     pub monotonic_reads: bool,
     pub linearizable: bool,
@@ -95,15 +116,28 @@ pub(super) fn read(
     );
     let read = fields.optional("read", request::read);
     let list = fields.optional("list", request::read);
-    let id = fields.optional("id", |value| Ok(vec![request::source(value)?]));
-    let id = id.unwrap_or(vec![Source::Json("/id".into()), Source::Location]);
+    let id = fields.optional("id", request::source);
+    let id = id.map_or_else(|| vec![Source::Json("/id".into()), Source::Location], |source| vec![source]);
+    let success = fields.optional("success", request::success);
+    let paging = paging(fields, list.as_ref(), &setup);
     let pattern = fields.optional("pattern", pattern);
     let timeout = fields.optional("timeout", value::positive_duration).unwrap_or(TIMEOUT);
-    let settle = fields.optional("settle", value::duration).unwrap_or(SETTLE);
-    let usual =
-        Guarantees { no_lost_writes: true, no_duplicates: fields.has("list"), ..Guarantees::default() };
+    let settle = fields.optional("settle", value::duration);
+    let usual = Guarantees {
+        no_lost_writes: true,
+        no_duplicates: fields.has("list"),
+        writes_again: true,
+        no_refused_writes: true,
+        no_foreign_values: kind.is_some_and(|kind| kind.overwrites()),
+        replicas_converge: true,
+        ..Guarantees::default()
+    };
     let expect = fields.table("expect", |fields| guarantees(fields, &usual)).unwrap_or(usual);
-    let write = write?;
+    let mut write = write?;
+    if success.is_some() && write.success.is_some() {
+        fields.error("success", "is in `write` too; keep one of them");
+    }
+    write.success = write.success.or(success);
     let keys = keys.unwrap_or_else(|| numbered_keys(if write.uses("key") { KEYS } else { 1 }));
     let mut workload = Workload {
         name: name?,
@@ -117,6 +151,7 @@ pub(super) fn read(
         write,
         read,
         list,
+        paging,
         id,
         pattern,
         timeout,
@@ -126,6 +161,37 @@ pub(super) fn read(
     complete_requests(fields, &mut workload, &headers);
     report_contradictions(fields, &workload, regions);
     Some(workload)
+}
+
+/// A variable that `setup` saves keeps that meaning.
+fn paging(fields: &mut Table<'_, '_>, list: Option<&RequestTemplate>, setup: &[RequestTemplate]) -> Paging {
+    let first = fields.optional("first_page", |value| value::count_between(value, 0, 1));
+    let page_size = fields.optional("page_size", |value| value::count_between(value, 1, 1_000_000));
+    let cursor = fields.optional("cursor", request::source);
+    let is_saved = |name: &str| setup.iter().any(|request| request.save.contains_key(name));
+    let uses = |name: &str| list.is_some_and(|list| list.uses(name)) && !is_saved(name);
+
+    if ["page", "offset", "cursor"].into_iter().filter(|name| uses(name)).count() > 1 {
+        fields.error("list", "takes only one of {page}, {offset} and {cursor}");
+    }
+    if fields.has("first_page") && !uses("page") {
+        fields.error("first_page", "has no effect: `list` has no {page}");
+    }
+    if fields.has("page_size") && !uses("offset") {
+        fields.error("page_size", "has no effect: `list` has no {offset}");
+    }
+    match (fields.has("cursor"), uses("cursor")) {
+        (true, false) => fields.error("cursor", "has no effect: `list` has no {cursor}"),
+        (false, true) => fields.error("cursor", "is missing; it says where a page has the next {cursor}"),
+        (true, true) | (false, false) => {}
+    }
+
+    match cursor {
+        Some(source) => Paging::Cursor(source),
+        None if uses("page") => Paging::Number { first: first.unwrap_or(1) },
+        None if uses("offset") => Paging::Offset { page_size },
+        None => Paging::Links,
+    }
 }
 
 fn numbered_keys(count: u32) -> Vec<String> {
@@ -150,6 +216,16 @@ fn guarantees(fields: &mut Table<'_, '_>, usual: &Guarantees) -> Guarantees {
     Guarantees {
         no_lost_writes: fields.optional("no_lost_writes", value::boolean).unwrap_or(usual.no_lost_writes),
         no_duplicates: fields.optional("no_duplicates", value::boolean).unwrap_or(usual.no_duplicates),
+        writes_again: fields.optional("writes_again", value::boolean).unwrap_or(usual.writes_again),
+        no_refused_writes: fields
+            .optional("no_refused_writes", value::boolean)
+            .unwrap_or(usual.no_refused_writes),
+        no_foreign_values: fields
+            .optional("no_foreign_values", value::boolean)
+            .unwrap_or(usual.no_foreign_values),
+        replicas_converge: fields
+            .optional("replicas_converge", value::boolean)
+            .unwrap_or(usual.replicas_converge),
         read_your_writes: fields.optional("read_your_writes", value::boolean).unwrap_or_default(),
         monotonic_reads: fields.optional("monotonic_reads", value::boolean).unwrap_or_default(),
         linearizable: fields.optional("linearizable", value::boolean).unwrap_or_default(),
@@ -168,7 +244,7 @@ fn complete_requests(
     let others = [
         ("write", Some(&mut workload.write), workload.kind.write_variables()),
         ("read", workload.read.as_mut(), workload.kind.read_variables()),
-        ("list", workload.list.as_mut(), &[]),
+        ("list", workload.list.as_mut(), &["page", "offset", "cursor"]),
     ];
     let mut common = vec!["client".to_owned(), "region".to_owned()];
     for (key, request, own) in setup.chain(others) {
@@ -180,7 +256,8 @@ fn complete_requests(
                 request.headers.entry(name.clone()).or_insert_with(|| value.clone());
             }
         }
-        if let Some(unknown) = request.variables().find(|name| !known.contains(name)) {
+        let of_success = request.success.iter().flat_map(Success::variables);
+        if let Some(unknown) = request.variables().chain(of_success).find(|name| !known.contains(name)) {
             let near = fly_toml::did_you_mean(unknown, known.iter().copied());
             fields.error(
                 key,
@@ -189,6 +266,9 @@ fn complete_requests(
         }
         if key != "setup" && !request.save.is_empty() {
             fields.error(key, "has no `save`, which is for `setup`; `id` says where the id of an item is");
+        }
+        if key != "setup" && request.again.is_some() {
+            fields.error(key, "has no `again`, which is for `setup`; no other request is repeated");
         }
         common.extend(request.save.keys().cloned());
     }

@@ -34,10 +34,8 @@ impl Period {
     }
 
     fn of_operation(record: &OperationRecord) -> Self {
-        Self::new(
-            record.operation.start_us.unsigned_abs() / 1_000,
-            record.operation.end_us.unsigned_abs() / 1_000,
-        )
+        let [from_ms, to_ms] = record.span_ms();
+        Self::new(from_ms, to_ms)
     }
 
     fn distance(self, at_ms: i64) -> Distance {

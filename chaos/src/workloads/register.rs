@@ -60,6 +60,10 @@ impl Kind for Register {
         }
     }
 
+    fn reads_of(&self, _: &Workload, write: Written) -> Vec<Action> {
+        vec![Action::Read { key: write.key, value: None }]
+    }
+
     fn final_reads(&self, workload: &Workload, _: &Ledger) -> Vec<Action> {
         (0..workload.keys.len() as u32).map(|key| Action::Read { key, value: None }).collect()
     }

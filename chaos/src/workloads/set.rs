@@ -37,6 +37,11 @@ impl Kind for Set {
                 key: "expect",
                 problem: "`linearizable` is for a register; for a set, write max_staleness = \"0s\"",
             },
+            Restriction {
+                is_broken: workload.expect.no_foreign_values,
+                key: "expect",
+                problem: "`no_foreign_values` is for a register; a set has no keys",
+            },
         ]
     }
 
@@ -66,11 +71,25 @@ impl Kind for Set {
         }
     }
 
+    fn reads_of(&self, workload: &Workload, write: Written) -> Vec<Action> {
+        let find = workload.read.as_ref().map(|_| Action::Find { value: write.value, found: false });
+        let list = workload.list.as_ref().map(|_| Action::list(Vec::new()));
+        find.into_iter().chain(list).collect()
+    }
+
     fn final_reads(&self, workload: &Workload, ledger: &Ledger) -> Vec<Action> {
         if workload.list.is_some() {
             return vec![Action::list(Vec::new())];
         }
-        ledger.readable.keys().map(|value| Action::Find { value: *value, found: false }).collect()
+        // A refused write has no id to ask for.
+        let needs_id = workload.read.as_ref().is_some_and(|read| read.uses("id"));
+        let refused = if needs_id { None } else { Some(&ledger.refused) };
+        ledger
+            .readable
+            .keys()
+            .chain(refused.into_iter().flatten())
+            .map(|value| Action::Find { value: *value, found: false })
+            .collect()
     }
 
     fn check(&self, history: &[Operation]) -> Anomalies {
