@@ -134,20 +134,31 @@ fn each_anomaly_breaks_its_own_expectation_and_has_a_proof() {
 }
 
 #[test]
-fn workload_that_writes_or_reads_nothing_fails_with_the_cause() {
+fn workload_that_can_not_write_ends_the_run_with_the_cause_and_the_log() {
     require!("python3");
-    let (record, page) = judged(&[
-        set("refusing", "list = 'GET /refusing'"),
-        set("right", "list = 'GET /elsewhere'"),
-        set("other", "read = 'GET /other/{id}'\nid = 'uuid'"),
-    ]);
-    let broken = broken(&record);
-    assert_eq!(broken.len(), 3, "{broken:#?}");
-    for (line, cause) in broken.iter().zip(["acknowledged no write", "no read has returned any", "had no id"])
+    let environment = TestEnvironment::new();
+    let scenario = set("refusing", "list = 'GET /refusing'");
+
+    let result = run(&mut chaos(&environment, &scenario, "run app/notes.toml"), COMMAND_TIMEOUT);
+
+    assert_eq!(result.status.code(), Some(3), "{result:#?}");
+    for part in
+        ["acknowledged none", "POST /refusing", "403 \"log in first\"", "`setup`", "POST /refusing HTTP/1.1"]
     {
-        assert!(line.contains(cause), "{line}");
+        assert!(result.stderr.contains(part), "{part}: {}", result.stderr);
     }
-    assert!(page.contains("log in first"));
+}
+
+#[test]
+fn region_that_a_step_has_stopped_need_not_answer_and_that_is_no_pass() {
+    require!("python3");
+    let (record, _) = judged(&[
+        set("right", "list = 'GET /right'"),
+        "[[step]]\nat = '3s'\nrun = 'machines stop notes'".to_owned(),
+    ]);
+
+    assert_eq!(record["workloads"][0]["exempt"], serde_json::json!(["iad"]));
+    assert_broken(&record, &["right: each region reads everything after healing: no region is left"]);
 }
 
 #[test]
@@ -157,7 +168,10 @@ fn write_that_reaches_no_machine_is_certainly_not_done() {
         set("right", "list = 'GET /right'"),
         "[[step]]\nat = '3s'\nrun = 'machines cordon notes'".to_owned(),
     ]);
-    assert_broken(&record, &["right: each region reads everything after healing"]);
+    assert_broken(
+        &record,
+        &["right: each region reads everything after healing", "right: each region takes writes again"],
+    );
     assert!(
         has_write(&record["workloads"][0], |write| write["status"] == 503 && write["outcome"] == "not_done")
     );
