@@ -42,6 +42,7 @@ const LAYERS: &[&[&str]] = &[
     &["skein-api-types", "skein-app-config", "skein-cluster"],
     &["skein-api-client", "skein-hello", "skein-storage"],
     &["skein-releases", "skein-testbed"],
+    &["skein-faults"],
     &["skein-chaos", "skein-images", "skein-telemetry"],
     &["skein-certs", "skein-dns", "skein-edge", "skein-machine", "skein-wireguard"],
     &["skein-backups"],
@@ -80,8 +81,13 @@ const MAY_USE: &[(&str, &[&[&str]], &str)] = &[
     ),
     (
         "skein-chaos",
-        &[CLIENTS, &["skein-consistency", "skein-events", "skein-testbed"]],
+        &[CLIENTS, &["skein-consistency", "skein-events", "skein-faults", "skein-testbed"]],
         "its checks must use only what a user can observe",
+    ),
+    (
+        "skein-faults",
+        &[CLIENTS, &["skein-events", "skein-testbed"]],
+        "it reaches nodes only through the testbed and their API",
     ),
     (
         "skein-releases",
