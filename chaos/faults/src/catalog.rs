@@ -14,23 +14,27 @@ struct Entry {
 }
 
 const FAMILIES: &[Entry] = &[
-    Entry { forms: node::FORMS, cards: node::CARDS, parse: |text| node::parse(text).map(Fault::from) },
-    Entry { forms: link::FORMS, cards: link::CARDS, parse: |text| link::parse(text).map(Fault::from) },
+    Entry { forms: node::FORMS, cards: node::CARDS, parse: |text| node::parse(text).map(Fault::Node) },
+    Entry { forms: link::FORMS, cards: link::CARDS, parse: |text| link::parse(text).map(Fault::Link) },
     Entry {
         forms: connection::FORMS,
         cards: connection::CARDS,
-        parse: |text| connection::parse(text).map(Fault::from),
+        parse: |text| connection::parse(text).map(Fault::Connections),
     },
     Entry {
         forms: machine::FORMS,
         cards: machine::CARDS,
-        parse: |text| machine::parse(text).map(Fault::from),
+        parse: |text| machine::parse(text).map(Fault::Machine),
     },
-    Entry { forms: inside::FORMS, cards: inside::CARDS, parse: |text| inside::parse(text).map(Fault::from) },
+    Entry {
+        forms: inside::FORMS,
+        cards: inside::CARDS,
+        parse: |text| inside::parse(text).map(Fault::Inside),
+    },
     Entry {
         forms: certificate::FORMS,
         cards: certificate::CARDS,
-        parse: |text| certificate::parse(text).map(Fault::from),
+        parse: |text| certificate::parse(text).map(Fault::Expire),
     },
 ];
 

@@ -205,10 +205,11 @@ impl Faults {
         let testbed = &self.0.testbed;
         let mut parts = resolved.fault.for_each_node();
         if parts.len() == 1 {
-            return resolved.fault.cause(testbed, &resolved.resolution.machines).await;
+            return resolved.fault.family_mut().cause(testbed, &resolved.resolution.machines).await;
         }
         for index in 0..parts.len() {
-            if let Err(error) = parts[index].cause(testbed, &resolved.resolution.machines).await {
+            if let Err(error) = parts[index].family_mut().cause(testbed, &resolved.resolution.machines).await
+            {
                 self.undo(&parts[..index]).await?;
                 return Err(error);
             }
@@ -216,9 +217,9 @@ impl Faults {
         Ok(())
     }
 
-    /// Undoes [`Fault::cause`] at all nodes at once, since a node that starts may need the others for a quorum.
+    /// Undoes [`Self::cause_at_each_node`] at all nodes at once, since a node that starts may need the others for a quorum.
     async fn undo(&self, parts: &[Fault]) -> Result<(), TestbedError> {
-        join_all(parts.iter().map(|part| part.undo(&self.0.testbed))).await.into_iter().collect()
+        join_all(parts.iter().map(|part| part.family().undo(&self.0.testbed))).await.into_iter().collect()
     }
 
     /// Lists a fault that lasts, and sends it to the nodes that imitate it.

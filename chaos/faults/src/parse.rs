@@ -75,7 +75,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::{LinkFault, MachineFault, NodeFault};
+    use crate::{Expire, Inside, Link, LinkFault, Machine, MachineFault, Node, NodeFault, ProcessFault};
 
     fn parsed(text: &str) -> Fault {
         text.parse().unwrap()
@@ -216,15 +216,15 @@ mod tests {
         let place = proptest::option::of("[a-z]{3}(-[1-9])?");
         prop_oneof![
             ("[a-z]{3,9}|[0-9a-f]{14}", place, any_machine_fault())
-                .prop_map(|(machine, place, effect)| Fault::Machine { machine, place, effect }),
-            (node, any_node_fault()).prop_map(|(node, effect)| Fault::Inside { node, effect }),
-            "[a-z]{3,9}[.]localhost".prop_map(|host| Fault::Expire { host }),
-            node.prop_map(|node| Fault::Kill { node }),
-            node.prop_map(|node| Fault::Pause { node }),
-            node.prop_map(|node| Fault::Restart { node }),
-            node.prop_map(|node| Fault::Drain { node }),
+                .prop_map(|(machine, place, effect)| Fault::Machine(Machine { machine, place, effect })),
+            (node, any_node_fault()).prop_map(|(node, effect)| Fault::Inside(Inside { node, effect })),
+            "[a-z]{3,9}[.]localhost".prop_map(|host| Fault::Expire(Expire { host })),
+            node.prop_map(|node| Fault::Node(Node { effect: ProcessFault::Kill, node })),
+            node.prop_map(|node| Fault::Node(Node { effect: ProcessFault::Pause, node })),
+            node.prop_map(|node| Fault::Node(Node { effect: ProcessFault::Restart, node })),
+            node.prop_map(|node| Fault::Node(Node { effect: ProcessFault::Drain, node })),
             (node, "[a-z]{3}|everyone", any::<bool>(), any_link()).prop_map(|(from, to, one_way, effect)| {
-                Fault::Link { from: from.into(), to: to.into(), one_way, effect }
+                Fault::Link(Link { from: from.into(), to: to.into(), one_way, effect })
             }),
         ]
     }

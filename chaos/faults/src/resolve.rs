@@ -41,7 +41,7 @@ pub(crate) async fn resolve(
         fault = fault.between_apps();
     }
 
-    let resolution = fault.resolve(testbed, &mut rng).await?;
+    let resolution = fault.family_mut().resolve(testbed, &mut rng).await?;
     Ok(Resolved { fault, resolution })
 }
 

@@ -201,21 +201,8 @@ fn exclusion(earlier: &TimedFault, later: &TimedFault, nodes: &[NodeSpec]) -> Op
 
 /// Returns the node whose process the fault changes. Two such faults of one node exclude each other.
 fn process_of(fault: &Fault) -> Option<&str> {
-    match fault {
-        Fault::Kill { node }
-        | Fault::Pause { node }
-        | Fault::Restart { node }
-        | Fault::Restore { node }
-        | Fault::Clone { node }
-        | Fault::Drain { node } => Some(node),
-        Fault::Link { .. }
-        | Fault::AppLink { .. }
-        | Fault::Connections { .. }
-        | Fault::Machine { .. }
-        | Fault::Inside { .. }
-        | Fault::Expire { .. }
-        | Fault::CrashActor { .. } => None,
-    }
+    let Fault::Node(fault) = fault else { return None };
+    fault.changes_process().then_some(&fault.node)
 }
 
 /// A time in seconds, with as many decimals as it needs.

@@ -183,8 +183,8 @@ impl<'a> Names<'a> {
     }
 
     fn fault_problem(&self, fault: &Fault) -> Option<String> {
-        if let Fault::Machine { machine, place, .. } = fault {
-            return self.machines_problem(machine, place.as_deref());
+        if let Fault::Machine(fault) = fault {
+            return self.machines_problem(&fault.machine, fault.place.as_deref());
         }
         let is_other = |word: &&str| !place::stands_for_nodes(word, self.nodes);
         if let Some(name) = place::words(fault.node().unwrap_or_default()).find(is_other) {

@@ -3,7 +3,7 @@
 use skein_model::AppName;
 
 use super::{Command, Probe, SAMPLE_APP, Scenario, StandIn};
-use crate::fault::{Fault, LinkFault, MachineFault};
+use crate::fault::{Expire, Fault, Link, LinkFault, Machine, MachineFault};
 use crate::inventory::ALL;
 use crate::place::{self, OUTSIDE};
 
@@ -29,14 +29,14 @@ impl Scenario {
         for timed in &mut self.faults {
             // Skein can't stop a host outside, so that hangs by losing its packets.
             if names == OUTSIDE
-                && matches!(&timed.fault, Fault::Machine { machine, effect: MachineFault::Hang, .. } if *machine == dependency)
+                && matches!(&timed.fault, Fault::Machine(Machine { machine, effect: MachineFault::Hang, .. }) if *machine == dependency)
             {
-                timed.fault = Fault::Link {
+                timed.fault = Fault::Link(Link {
                     from: sample.clone().into(),
                     to: names.clone().into(),
                     one_way: false,
                     effect: LinkFault::Partition,
-                };
+                });
             }
         }
         self.replace(&[(&sample, app.as_str()), (&dependency, &names)]);
@@ -61,7 +61,9 @@ impl Scenario {
         self.workloads.iter_mut().for_each(|workload| in_app(&mut workload.app));
         self.loads.iter_mut().for_each(|load| in_app(&mut load.app));
         for timed in &mut self.faults {
-            if let Fault::Machine { machine: list, .. } | Fault::Expire { host: list } = &mut timed.fault {
+            if let Fault::Machine(Machine { machine: list, .. }) | Fault::Expire(Expire { host: list }) =
+                &mut timed.fault
+            {
                 *list = in_list(list);
             }
             for place in timed.fault.places_mut().into_iter().flatten() {

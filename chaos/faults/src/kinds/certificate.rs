@@ -3,6 +3,7 @@
 use std::fmt;
 
 use async_trait::async_trait;
+use serde::{Deserialize, Serialize};
 use skein_model::NodeName;
 use skein_model::node_faults::NodeFaults;
 use skein_testbed::Testbed;
@@ -21,10 +22,10 @@ pub(crate) const FORMS: &[Form] = &[Form::new(Topic::Environment, "expire HOST")
 pub(crate) const CARDS: &[Card] = &[];
 
 /// All edges present an expired certificate for a host name.
-#[derive(Debug, Clone, PartialEq)]
-pub(crate) struct Expire {
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Expire {
     /// The host name, in lower case.
-    pub(crate) host: String,
+    pub host: String,
 }
 
 pub(crate) fn parse(arguments: &Arguments<'_>) -> Result<Expire, String> {

@@ -26,13 +26,14 @@ pub(crate) const CARDS: &[Card] =
     &[Card::new(Target::Dependency, "reset _"), Card::new(Target::Dependency, "refuse _")];
 
 /// A fault of the TCP connections between Machines.
-#[derive(Debug, Clone, PartialEq)]
-pub(crate) struct Connections {
-    pub(crate) from: Place,
-    pub(crate) to: Place,
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Connections {
+    pub from: Place,
+    pub to: Place,
     /// Whether the connections that `to` opens are unaffected.
-    pub(crate) one_way: bool,
-    pub(crate) effect: ConnectionFault,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub one_way: bool,
+    pub effect: ConnectionFault,
 }
 
 /// The effect on the TCP connections between Machines.

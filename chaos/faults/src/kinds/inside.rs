@@ -34,10 +34,11 @@ pub(crate) const FORMS: &[Form] = &[
 pub(crate) const CARDS: &[Card] = &[];
 
 /// A fault of a part of some nodes. It lasts through restarts of a node.
-#[derive(Debug, Clone, PartialEq)]
-pub(crate) struct Inside {
-    pub(crate) node: String,
-    pub(crate) effect: NodeFault,
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Inside {
+    pub node: String,
+    #[serde(flatten)]
+    pub effect: NodeFault,
 }
 
 /// The effect on a part of a node.

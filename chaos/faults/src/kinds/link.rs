@@ -42,18 +42,20 @@ pub(crate) const CARDS: &[Card] = &[
 ];
 
 /// A fault of the links between nodes.
-#[derive(Debug, Clone, PartialEq)]
-pub(crate) struct Link {
-    pub(crate) from: Place,
-    pub(crate) to: Place,
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Link {
+    pub from: Place,
+    pub to: Place,
     /// Whether packets in the other direction are unaffected.
-    pub(crate) one_way: bool,
-    pub(crate) effect: LinkFault,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub one_way: bool,
+    #[serde(flatten)]
+    pub effect: LinkFault,
 }
 
 /// The same between Machines.
-#[derive(Debug, Clone, PartialEq)]
-pub(crate) struct AppLink(pub(crate) Link);
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct AppLink(pub Link);
 
 /// The effect on each packet of a link.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]

@@ -40,13 +40,15 @@ pub(crate) const CARDS: &[Card] = &[
 ];
 
 /// A fault of some Machines.
-#[derive(Debug, Clone, PartialEq)]
-pub(crate) struct Machine {
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Machine {
     /// Ids of Machines or names of apps, with commas, or `random`.
-    pub(crate) machine: String,
+    pub machine: String,
     /// A region, a node, the id of a Machine or `random`, to select only some Machines of the app.
-    pub(crate) place: Option<String>,
-    pub(crate) effect: MachineFault,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub place: Option<String>,
+    #[serde(flatten)]
+    pub effect: MachineFault,
 }
 
 /// The effect on a Machine.

@@ -3,6 +3,7 @@
 use std::fmt;
 
 use async_trait::async_trait;
+use serde::{Deserialize, Serialize};
 use skein_testbed::{NodeView, ProcessState, Testbed, TestbedError};
 
 use crate::card::{Card, Target};
@@ -30,16 +31,21 @@ pub(crate) const CARDS: &[Card] = &[
     Card::new(Target::Node, "restart _"),
 ];
 
+/// The values of `kind` in JSON.
+pub(crate) const KINDS: &[&str] = &["kill", "pause", "restart", "restore", "clone", "crash_actor", "drain"];
+
 /// A fault of whole nodes.
-#[derive(Debug, Clone, PartialEq)]
-pub(crate) struct Node {
-    pub(crate) effect: ProcessFault,
-    pub(crate) node: String,
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Node {
+    #[serde(flatten)]
+    pub effect: ProcessFault,
+    pub node: String,
 }
 
 /// What the testbed does to a node.
-#[derive(Debug, Clone, PartialEq)]
-pub(crate) enum ProcessFault {
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(tag = "kind", rename_all = "snake_case")]
+pub enum ProcessFault {
     /// A node's process is killed (SIGKILL). Healing starts the node again.
     Kill,
     /// A node's process is stopped (SIGSTOP). Healing resumes it (SIGCONT).
@@ -59,6 +65,13 @@ pub(crate) enum ProcessFault {
     },
     /// A node is drained. Healing ends the drain.
     Drain,
+}
+
+impl Node {
+    /// Whether the fault changes the process of its nodes. Two such faults of one node exclude each other.
+    pub fn changes_process(&self) -> bool {
+        !matches!(self.effect, ProcessFault::CrashActor { .. })
+    }
 }
 
 pub(crate) fn parse(arguments: &Arguments<'_>) -> Result<Node, String> {
