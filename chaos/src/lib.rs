@@ -13,11 +13,6 @@ mod scenario;
 mod verdict;
 mod workloads;
 
-use skein_faults as calls;
-use skein_faults as error;
-use skein_faults as fault;
-use skein_faults::{confirm, inventory, node_metrics, observation, place, units};
-
 pub use record::{
     Agreement, Analysis, Answer, Confirmation, ExampleTrace, Failure, FailureKind, FaultRecord, Finding,
     LoadRecord, LogEntry, NotRun, OperationRecord, Outage, Outcome, ProofStep, RequestGroup, RunLogs,

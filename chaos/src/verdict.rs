@@ -7,10 +7,11 @@ mod workloads;
 
 pub(crate) use self::circumstances::{needs_logs, shown_lines};
 pub(crate) use self::requests::failure_lines;
+use skein_faults::units::seconds;
+
 use self::workloads::Judge;
 use crate::record::{Finding, RunRecord, Verdicts, ViolationRecord};
 use crate::scenario::{Counted, ExpectedCount, StepRole};
-use crate::units::seconds;
 
 impl RunRecord {
     /// Adds that the effects of the run could not be undone afterwards, which fails the run.

@@ -9,9 +9,8 @@ use http::{HeaderValue, Request, header};
 use http_body_util::{BodyExt as _, Limited};
 use hyper::body::Incoming;
 use rustls::pki_types::InvalidDnsNameError;
+use skein_faults::units::seconds;
 use skein_http::ClientOptions;
-
-use crate::units::seconds;
 
 /// The most TLS sessions that one client can resume.
 const MAX_SESSIONS: usize = 256;

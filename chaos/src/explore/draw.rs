@@ -4,14 +4,13 @@ use std::collections::BTreeSet;
 use std::str::FromStr;
 use std::time::Duration;
 
-use skein_faults::{Card, Target, deck};
+use skein_faults::inventory::ALL;
+use skein_faults::place::{self, OUTSIDE};
+use skein_faults::{Card, Fault, Target, deck};
 use skein_model::random::Seed;
 use skein_model::{AppName, Random as _, RegionCode};
 
 use super::schedule::{LEAD, Schedule};
-use crate::fault::Fault;
-use crate::inventory::ALL;
-use crate::place::{self, OUTSIDE};
 use crate::scenario::{Order, Scenario, TimedFault};
 
 const FAULTS_PER_RUN: usize = 5;

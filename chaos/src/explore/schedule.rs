@@ -3,8 +3,9 @@
 use std::fmt;
 use std::time::Duration;
 
+use skein_faults::units::Millis;
+
 use crate::scenario::{Scenario, TimedFault};
-use crate::units::Millis;
 
 /// The time before the first fault, in which clients write and pools connect.
 pub(super) const LEAD: Duration = Duration::from_secs(1);

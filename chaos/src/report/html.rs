@@ -1,13 +1,13 @@
 //! A page with the verdicts, plots and the time line of runs. It needs no other file and no script.
 
 use maud::{DOCTYPE, Markup, PreEscaped, html};
+use skein_faults::units::seconds;
 
 use super::plot::{Axis, Series, Shape, lanes, plot};
 use super::{history, without_forbidden_characters};
 use crate::record::{
     Answer, FailureKind, Finding, NotRun, Outcome, RunRecord, TimelineEntry, TimelineEntryKind,
 };
-use crate::units::seconds;
 use crate::verdict::failure_lines;
 
 const STYLE: &str = include_str!("style.css");

@@ -6,12 +6,12 @@ use std::io::{self, BufRead as _, BufReader, Seek as _, SeekFrom};
 use std::path::PathBuf;
 
 use skein_api_types::RunningNodeJson;
+use skein_faults::node_metrics::NodeMetrics;
+use skein_faults::observation::Observation;
 use skein_model::NodeName;
 use skein_testbed::NODE_LOG;
 
 use super::RunError;
-use crate::node_metrics::NodeMetrics;
-use crate::observation::Observation;
 use crate::scenario::{Counted, ExpectedCount};
 
 /// The rise of all metrics since the first observation, on all nodes together.
@@ -98,8 +98,9 @@ pub(super) fn results(
 
 #[cfg(test)]
 mod tests {
+    use skein_faults::observation::NodeReport;
+
     use super::*;
-    use crate::observation::NodeReport;
 
     #[test]
     fn rise_of_a_counter_is_summed_over_labels_and_restarts() {

@@ -3,11 +3,10 @@
 use std::time::Duration;
 
 use skein_api_client::{CallError, Client};
+use skein_faults::{ActiveJson, FaultCalls as _, InjectJson};
 use tokio::time::Instant;
 
 use super::traffic::millis;
-use crate::calls::FaultCalls as _;
-use crate::fault::{ActiveJson, InjectJson};
 use crate::scenario::TimedFault;
 
 /// The timeout for injecting and healing a fault. A restart waits until all nodes see the node.

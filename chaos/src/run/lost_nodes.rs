@@ -2,9 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use skein_faults::observation::Observation;
 use skein_model::NodeName;
-
-use crate::observation::Observation;
 
 /// The other nodes that each node process has reported as alive, by the node's name and process id. A node that starts
 /// lists all others as dead until it hears from them, so such reports do not count.

@@ -39,6 +39,7 @@ use futures_util::future::{join_all, try_join_all};
 pub use own_command::Shell;
 use skein_api_client::Client;
 use skein_api_types::ClusterJson;
+use skein_faults::units::seconds;
 use skein_model::AppName;
 use skein_testbed::NodeSpec;
 pub use step::Runner;
@@ -53,7 +54,6 @@ use self::traffic::millis;
 use self::workload::{Limits, Presence, WorkloadRun};
 use crate::record::{RunRecord, TimelineEntry, TimelineEntryKind, Verdicts, WorkloadRecord, Writes};
 use crate::scenario::Scenario;
-use crate::units::seconds;
 use crate::verdict::judge;
 use crate::workloads::requests;
 

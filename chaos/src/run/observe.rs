@@ -4,13 +4,13 @@ use std::sync::Arc;
 
 use skein_api_client::Client;
 use skein_api_types::RunningNodeJson;
+use skein_faults::node_metrics::NodeMetrics;
+use skein_faults::observation::{NodeReport, Observation};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior};
 
 use super::pace::Pace;
-use crate::node_metrics::NodeMetrics;
-use crate::observation::{NodeReport, Observation};
 
 /// Sends an observation at each interval, until the receiver is gone.
 pub(super) async fn observe(

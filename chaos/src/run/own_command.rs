@@ -13,14 +13,12 @@ use skein_api_client::session::{read_frame, read_greeting};
 use skein_api_client::{CallError, Client};
 use skein_api_types::machines::MachineExec;
 use skein_api_types::session::{Action, Frame, Request};
+use skein_faults::inventory::{self, Inventory};
+use skein_faults::{ChaosError, place};
 use skein_model::random::Seed;
 use skein_model::{AppName, MachineId};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::process::Command;
-
-use crate::error::ChaosError;
-use crate::inventory::{self, Inventory};
-use crate::place;
 
 /// How much of the end of a command's output is kept, in bytes.
 const MAX_OUTPUT: usize = 64 << 10;

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use skein_api_client::Client;
+use skein_faults::units::seconds;
 use tokio::time::Instant;
 
 use super::error::RunError;
@@ -11,7 +12,6 @@ use super::target;
 use super::traffic::millis;
 use crate::client::Browser;
 use crate::scenario::{Command, Probe, Ready, ReadyRequest, Step, StepRole};
-use crate::units::seconds;
 
 /// The pause between two attempts.
 const PAUSE: Duration = Duration::from_millis(500);

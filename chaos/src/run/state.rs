@@ -4,6 +4,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use skein_faults::observation::{Observation, changes, started_machines};
+use skein_faults::units::seconds;
+use skein_faults::{ActiveJson, Fault, confirm};
 use skein_model::code::ErrorCode;
 use skein_model::invariants::{Verdict, Violation};
 use skein_model::machine::MachineState;
@@ -14,15 +17,11 @@ use super::counts::MetricRises;
 use super::lost_nodes::LostNodes;
 use super::step::StepResult;
 use super::traffic::{Explained, FailureRef, Finished, TrafficLog, millis};
-use crate::confirm;
-use crate::fault::{ActiveJson, Fault};
-use crate::observation::{Observation, changes, started_machines};
 use crate::record::{
     Agreement, Confirmation, FaultRecord, LoadRecord, StartRecord, StepRecord, TimelineEntry,
     TimelineEntryKind, Traffic, ViolationRecord,
 };
 use crate::scenario::{Load, Scenario, Step, StepRole};
-use crate::units::seconds;
 
 /// How long the nodes are observed after the load while they disagree, to find out when they agree again.
 const LONGEST_DISAGREEMENT: Duration = Duration::from_secs(20);

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use skein_api_client::Client;
 use skein_api_types::SeenMachineJson;
+use skein_faults::ChaosError;
 use skein_model::AppName;
 use skein_model::random::Seed;
 use tokio::task::{JoinSet, spawn_blocking};
@@ -12,7 +13,6 @@ use tokio_util::sync::CancellationToken;
 
 use super::clock::RunClock;
 use super::own_command::{self, CommandError, Shell};
-use crate::error::ChaosError;
 use crate::scenario::{Command, Step};
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);

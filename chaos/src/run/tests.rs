@@ -10,14 +10,14 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use skein_api_types::{NodeJson, SeenMachineJson};
+use skein_faults::node_metrics::NodeMetrics;
+use skein_faults::observation::{NodeReport, Observation};
 use skein_model::region::Regions;
 use skein_model::{MachineId, NodeNumber};
 
 use super::state::RunState;
 use super::traffic::Finished;
 use crate::client::Problem;
-use crate::node_metrics::NodeMetrics;
-use crate::observation::{NodeReport, Observation};
 use crate::record::{Finding, Outcome, RunRecord, Verdicts, WorkloadRecord};
 use crate::scenario::{Counted, ExpectedCount, Scenario, parse};
 use crate::verdict::judge;

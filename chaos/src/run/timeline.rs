@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use skein_faults::ActiveJson;
 use skein_model::Random as _;
 use skein_model::random::Seed;
 use tokio::sync::mpsc;
@@ -20,7 +21,6 @@ use super::step::TimeLimit;
 use super::traffic::{Explained, FailureRef, Finished};
 use super::workload::WorkloadRun;
 use super::{Context, RunProgress, explain, inject, observe, step};
-use crate::fault::ActiveJson;
 use crate::record::TimelineEntry;
 use crate::scenario::{Load, Step, TimedFault};
 use crate::workloads::requests::{self, Schedule, Sender};

@@ -4,13 +4,13 @@ use std::ops::Range;
 use std::time::Duration;
 
 use fly_toml::fields::Report;
+use skein_faults::Fault;
+use skein_faults::place::{self, RANDOM};
 use skein_model::{AppName, RegionCode};
 use skein_testbed::NodeSpec;
 
 use super::workload::{MAX_OPERATIONS, Workload};
 use super::{AppSpec, Expect, Load, Ready, Scenario, Step, TimedFault};
-use crate::fault::Fault;
-use crate::place::{self, RANDOM};
 
 /// What was read, with the positions that later checks need.
 pub(super) struct Parts {

@@ -5,6 +5,9 @@ use std::ops::Range;
 
 use fly_toml::did_you_mean;
 use fly_toml::fields::Report;
+use skein_faults::Fault;
+use skein_faults::inventory::ALL;
+use skein_faults::place::{self, EVERYONE, OUTSIDE, RANDOM, UnknownPlace};
 use skein_model::MachineId;
 use skein_model::region::Regions;
 use skein_testbed::NodeSpec;
@@ -12,9 +15,6 @@ use skein_testbed::NodeSpec;
 use super::check::Parts;
 use super::surroundings::Surroundings;
 use super::{AppSpec, Command, Probe, SAMPLE_APP};
-use crate::fault::Fault;
-use crate::inventory::ALL;
-use crate::place::{self, EVERYONE, OUTSIDE, RANDOM, UnknownPlace};
 
 /// Adds the nodes that `node add` starts, with the names that they get in a new cluster.
 pub(super) fn add_nodes_of_steps(report: &mut Report<'_>, parts: &mut Parts) {

@@ -1,11 +1,11 @@
 //! Puts the user's apps in the place of a scenario's sample apps.
 
+use skein_faults::inventory::ALL;
+use skein_faults::place::{self, OUTSIDE};
+use skein_faults::{Expire, Fault, Link, LinkFault, Machine, MachineFault};
 use skein_model::AppName;
 
 use super::{Command, Probe, SAMPLE_APP, Scenario, StandIn};
-use crate::fault::{Expire, Fault, Link, LinkFault, Machine, MachineFault};
-use crate::inventory::ALL;
-use crate::place::{self, OUTSIDE};
 
 impl Scenario {
     /// Puts the app `name` in the place of the sample app, in loads, faults and commands.

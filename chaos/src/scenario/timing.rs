@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
+use skein_faults::Fault;
+
 use super::table::Table;
 use super::{Order, TimedFault, value};
-use crate::fault::Fault;
 
 /// The most repetitions that the `every` keys of a scenario make together.
 const MAX_REPETITIONS: usize = 1_000;

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use skein_faults::Fault;
 use skein_model::{AppName, NetworkName, RegionCode};
 use skein_testbed::NodeSpec;
 
@@ -13,7 +14,6 @@ use super::order::Order;
 use super::surroundings::AppFile;
 use super::workload::Workload;
 use crate::client::RequestTemplate;
-use crate::fault::Fault;
 
 /// The app that a scenario uses when it describes none: Skein's sample app.
 pub const SAMPLE_APP: &str = "hello";

@@ -59,7 +59,7 @@ pub(super) fn one_of(value: &Node, words: &[&str]) -> Result<String, String> {
 }
 
 pub(super) fn duration(value: &Node) -> Result<Duration, String> {
-    let duration = crate::units::duration(&text(value)?)?;
+    let duration = skein_faults::units::duration(&text(value)?)?;
     if duration > LONGEST { Err("is longer than a day".into()) } else { Ok(duration) }
 }
 

@@ -2,9 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use skein_faults::units::seconds;
+
 use crate::record::{Finding, LogEntry, OperationRecord, RunLogs, RunRecord};
 use crate::scenario::StepRole;
-use crate::units::seconds;
 
 /// The number of log lines that a finding shows.
 const MAX_LINES: usize = 20;

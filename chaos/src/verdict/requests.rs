@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use skein_faults::units::seconds;
+
 use crate::record::{Failure, FailureKind, Finding, RequestGroup, RunRecord, RunTraces, Traffic};
 use crate::scenario::{Expect, Percentile};
-use crate::units::seconds;
 
 pub(super) fn check(record: &RunRecord) -> Vec<Finding> {
     let RunRecord { expect, traffic, loads, .. } = record;

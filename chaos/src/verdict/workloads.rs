@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 
 use skein_consistency::{Action, Outcome, Violations};
+use skein_faults::units::seconds;
 use skein_model::RegionCode;
 
 use crate::record::{Answer, Cap, Finding, OperationRecord, Phase, ProofStep, RunRecord, WorkloadRecord};
 use crate::scenario::StepRole;
-use crate::units::seconds;
 
 /// How long a fault of the cluster may still delay requests after its end, in milliseconds.
 const AFTERMATH_MS: u64 = 3_000;

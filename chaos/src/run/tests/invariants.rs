@@ -1,9 +1,9 @@
 //! Tests of the invariants and of the counts, which are about the cluster.
 
+use skein_faults::node_metrics::MachineTraffic;
 use skein_model::NodeName;
 
 use super::*;
-use crate::node_metrics::MachineTraffic;
 use crate::run::traffic::Explained;
 
 #[test]

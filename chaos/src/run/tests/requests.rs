@@ -1,7 +1,8 @@
 //! Tests of the expectations about requests.
 
+use skein_faults::node_metrics::{DurationTotal, MachineTraffic};
+
 use super::*;
-use crate::node_metrics::{DurationTotal, MachineTraffic};
 use crate::run::traffic::Explained;
 
 #[test]
