@@ -33,7 +33,7 @@ pub(super) fn read(
                        `exec` for one in a Machine";
         fields.error("request", problem);
     }
-    let probe = request.map(Probe::Request).or(command.map(Probe::Command))?;
+    let probe = request.map(Box::new).map(Probe::Request).or(command.map(Probe::Command))?;
     Some(Ready { probe, answer_contains, timeout, within })
 }
 

@@ -185,7 +185,7 @@ pub struct Ready {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Probe {
-    Request(ReadyRequest),
+    Request(Box<ReadyRequest>),
     /// A command of the user.
     Command(Command),
 }
