@@ -10,9 +10,10 @@ use futures_util::future::join_all;
 use skein_api_client::{CallError, Client};
 use skein_api_types::LogLineJson;
 use skein_model::{AppName, NodeName};
+use time::OffsetDateTime;
+use time::format_description::well_known::Rfc3339;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
-use toml::value::{Date, Datetime};
 
 use super::{TIMEOUT, is_shown, plain, read, text};
 use crate::record::{LogEntry, RunLogs, RunRecord};
@@ -189,20 +190,8 @@ impl AppLog {
 
 /// The milliseconds since 1970 of a time in UTC (RFC 3339), as nodes write it.
 fn unix_ms(timestamp: &str) -> Option<i64> {
-    const DAYS_BEFORE_MONTH: [i64; 12] = [0, 31, 59, 90, 120, 151, 181, 212, 243, 273, 304, 334];
-    let parsed: Datetime = timestamp.parse().ok()?;
-    let Date { year, month, day } = parsed.date?;
-    let time = parsed.time?;
-
-    let leap_days_until = |year: i64| year / 4 - year / 100 + year / 400;
-    let leap_days = leap_days_until(i64::from(year) - i64::from(month <= 2)) - leap_days_until(1969);
-    let day_of_year = DAYS_BEFORE_MONTH[usize::from(month) - 1] + i64::from(day) - 1;
-    let days = (i64::from(year) - 1970) * 365 + leap_days + day_of_year;
-    let minutes = (days * 24 + i64::from(time.hour)) * 60 + i64::from(time.minute);
-    Some(
-        (minutes * 60 + i64::from(time.second?)) * 1_000
-            + i64::from(time.nanosecond.unwrap_or(0) / 1_000_000),
-    )
+    let time = OffsetDateTime::parse(timestamp, &Rfc3339).ok()?;
+    Some(time.unix_timestamp() * 1_000 + i64::from(time.millisecond()))
 }
 
 #[cfg(test)]
