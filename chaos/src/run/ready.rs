@@ -8,8 +8,8 @@ use tokio::time::Instant;
 
 use super::error::RunError;
 use super::step::{Commands, TimeLimit};
-use super::target;
 use super::traffic::millis;
+use super::{logs, target};
 use crate::client::Browser;
 use crate::scenario::{Command, Probe, Ready, ReadyRequest, Step, StepRole};
 
@@ -35,34 +35,51 @@ impl std::fmt::Display for Probe {
 /// [`RunError::NotReady`] with the last failure, or another one if the app can get no requests.
 pub(super) async fn wait(ready: &Ready, client: &Client, commands: &Commands) -> Result<Duration, RunError> {
     let began = Instant::now();
+    let not_ready = |last| RunError::NotReady {
+        probe: ready.probe.to_string(),
+        within: seconds(millis(ready.within)),
+        last,
+    };
+
     match &ready.probe {
         Probe::Request(request) => {
             let targets = target::find_apps(client, &[(&request.app, &request.from)], &[]).await?;
             for region in &request.from {
                 let endpoint = &targets.endpoints[&(request.app.clone(), *region)];
                 let mut browser = Browser::new(1, *region, &[endpoint], ready.timeout)?;
-                repeat(ready, began, async || send(ready, request, &mut browser).await).await?;
+                if let Some(last) =
+                    repeat(ready, began, async || send(ready, request, &mut browser).await).await
+                {
+                    let log = logs::tail(client, &request.app).await.join("\n    ");
+                    return Err(not_ready(format!(
+                        "{last}\n  the end of the log of {}:\n    {log}",
+                        request.app
+                    )));
+                }
             }
         }
-        Probe::Command(command) => repeat(ready, began, async || run(ready, command, commands).await).await?,
+        Probe::Command(command) => {
+            if let Some(last) = repeat(ready, began, async || run(ready, command, commands).await).await {
+                return Err(not_ready(last));
+            }
+        }
     }
     Ok(began.elapsed())
 }
 
-/// `attempt` returns what is wrong, or `None` after a success.
+/// `attempt` returns what is wrong, or `None` after a success. So does this function, when the time is over.
 async fn repeat(
     ready: &Ready,
     began: Instant,
     mut attempt: impl AsyncFnMut() -> Option<String>,
-) -> Result<(), RunError> {
+) -> Option<String> {
     while let Some(last) = attempt().await {
         if began.elapsed() >= ready.within {
-            let within = seconds(millis(ready.within));
-            return Err(RunError::NotReady { probe: ready.probe.to_string(), within, last });
+            return Some(last);
         }
         tokio::time::sleep(PAUSE).await;
     }
-    Ok(())
+    None
 }
 
 async fn send(ready: &Ready, request: &ReadyRequest, browser: &mut Browser) -> Option<String> {
