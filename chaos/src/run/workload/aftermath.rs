@@ -71,16 +71,16 @@ impl WorkloadRun<'_> {
             });
             let mut samples: Vec<Sample> = join_all(rounds).await.into_iter().flatten().collect();
             count_missing(recorder, &mut samples);
-            if !settling.on_round(healed.elapsed(), samples) {
-                continue;
+            let is_bad = samples.iter().any(|sample| sample.result.is_none() || sample.missing > 0);
+            if settling.on_round(healed.elapsed(), samples) {
+                tokio::time::sleep(RETRY_PAUSE).await;
             }
 
             // Some apps show an empty list to a client whose login has ended.
-            bad_rounds += 1;
+            bad_rounds += u32::from(is_bad);
             for session in teams.iter_mut().flatten() {
-                session.has_ended |= bad_rounds.is_power_of_two();
+                session.has_ended |= is_bad && bad_rounds.is_power_of_two();
             }
-            tokio::time::sleep(RETRY_PAUSE).await;
         }
 
         self.readers = teams.into_iter().map(|mut team| team.swap_remove(0)).collect();

@@ -220,7 +220,7 @@ async fn refused_calibration_quotes_the_request_the_readable_response_and_a_key(
     let message = message.await;
 
     for part in [
-        "none of 10 writes",
+        "acknowledged none of",
         "POST /notes {value}",
         "403 CSRF verification failed\n",
         "form =",
@@ -233,7 +233,7 @@ async fn refused_calibration_quotes_the_request_the_readable_response_and_a_key(
 #[tokio::test]
 async fn app_that_stores_nothing_can_not_be_judged() {
     let message = refusal(&format!("{WRITE}list = 'GET /notes'"), |_, _| reply(200, "[]")).await;
-    assert!(message.contains("`list` has shown none of 3"), "{message}");
+    assert!(message.contains("`list` has shown none of"), "{message}");
 }
 
 #[tokio::test]

@@ -96,7 +96,10 @@ async fn ended_login_that_shows_an_empty_list_is_no_loss_and_repeats_nothing_els
         _ => reply(200, "[]"),
     };
 
-    run(&keys, app, |database| database.sessions.clear()).await.unwrap().assert_survived();
+    for settle in ["", "settle = '0s'"] {
+        let keys = format!("{keys}\n{settle}");
+        run(&keys, app, |database| database.sessions.clear()).await.unwrap().assert_survived();
+    }
 }
 
 #[tokio::test]
