@@ -16,11 +16,12 @@ const NEXT_FIELDS: [&str; 7] =
 /// How deep such a field may lie, as in `meta.pagination.next`.
 const MAX_DEPTH: u32 = 3;
 
-/// Looks in the header `Link`, for `rel="next"` in HTML, and for a field such as `next` in JSON. `page` is the parsed
+/// Looks in the headers `Link` and `Next-Page`, for `rel="next"` in HTML, and for a field such as `next` in JSON. `page` is the parsed
 /// body, if it is HTML.
 pub(crate) fn next_page(response: &Response, page: Option<&Html>) -> Option<Url> {
     let headers = response.headers.get_all(header::LINK);
     let in_header = headers.iter().filter_map(|value| value.to_str().ok()).find_map(in_header);
+    let in_header = in_header.or(response.header("next-page").filter(|target| is_link(target)));
     let target = in_header.map(str::to_owned).or_else(|| match page {
         Some(page) => in_html(page),
         None => in_json(&response.body, MAX_DEPTH),
@@ -59,12 +60,15 @@ fn in_json(text: &str, depth: u32) -> Option<String> {
     fields.values().find_map(|field| in_json(field.get(), depth - 1))
 }
 
-/// A cursor or a page number in such a field is no link.
 fn link_in(field: &RawValue) -> Option<String> {
     let field: serde_json::Value = serde_json::from_str(field.get()).ok()?;
     let target = field.get("href").unwrap_or(&field).as_str()?;
-    let is_link = ["http://", "https://", "/", "?"].iter().any(|start| target.starts_with(start));
-    is_link.then(|| target.to_owned())
+    is_link(target).then(|| target.to_owned())
+}
+
+/// A cursor or a page number is no link.
+fn is_link(text: &str) -> bool {
+    ["http://", "https://", "/", "?"].iter().any(|start| text.starts_with(start))
 }
 
 #[cfg(test)]

@@ -292,6 +292,7 @@ fn workload_that_can_not_be_judged_is_refused() {
         (format!("duration = '1h'\n{set}list = 'GET /'\nrate = '1000/s'"), "2000000 operations"),
         (format!("{register}read = 'GET /'"), "needs {key}"),
         (format!("{set}list = 'GET /?after={{cursor}}'"), "cursor: is missing"),
+        (format!("{set}list = 'GET /?p={{page}}'\nnext = 'more'"), "is for a `list` without"),
         (format!("{set}list = 'GET /'\ncursor = 'next'"), "`list` has no {cursor}"),
         (format!("{set}list = 'GET /'\nfirst_page = 0"), "`list` has no {page}"),
         (format!("{set}list = 'GET /?p={{page}}&o={{offset}}'"), "only one of"),

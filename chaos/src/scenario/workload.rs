@@ -54,8 +54,8 @@ pub struct Workload {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Paging {
-    /// Each page links to the next, if there is one.
-    Links,
+    /// Each page links to the next, if there is one: in this place, or else in one of the usual ones.
+    Links(Option<Source>),
     /// `{page}` counts from this number.
     Number { first: u32 },
     /// `{offset}` is the number of items on the earlier pages. Only those of JSON can be counted.
@@ -167,12 +167,17 @@ pub(super) fn read(
 fn paging(fields: &mut Table<'_, '_>, list: Option<&RequestTemplate>, setup: &[RequestTemplate]) -> Paging {
     let first = fields.optional("first_page", |value| value::count_between(value, 0, 1));
     let page_size = fields.optional("page_size", |value| value::count_between(value, 1, 1_000_000));
+    let next = fields.optional("next", request::source);
     let cursor = fields.optional("cursor", request::source);
     let is_saved = |name: &str| setup.iter().any(|request| request.save.contains_key(name));
     let uses = |name: &str| list.is_some_and(|list| list.uses(name)) && !is_saved(name);
 
-    if ["page", "offset", "cursor"].into_iter().filter(|name| uses(name)).count() > 1 {
+    let variables = ["page", "offset", "cursor"].into_iter().filter(|name| uses(name)).count();
+    if variables > 1 {
         fields.error("list", "takes only one of {page}, {offset} and {cursor}");
+    }
+    if fields.has("next") && (list.is_none() || variables > 0) {
+        fields.error("next", "is for a `list` without {page}, {offset} and {cursor}");
     }
     if fields.has("first_page") && !uses("page") {
         fields.error("first_page", "has no effect: `list` has no {page}");
@@ -190,7 +195,7 @@ fn paging(fields: &mut Table<'_, '_>, list: Option<&RequestTemplate>, setup: &[R
         Some(source) => Paging::Cursor(source),
         None if uses("page") => Paging::Number { first: first.unwrap_or(1) },
         None if uses("offset") => Paging::Offset { page_size },
-        None => Paging::Links,
+        None => Paging::Links(next),
     }
 }
 

@@ -62,7 +62,7 @@ fn describe_cap(cap: &Cap) -> String {
     } else {
         let cause =
             format!("it stays at {} items although more are written, so it has a cap or pages", cap.length);
-        (cause, "give `list` a {page}, {offset} or {cursor}")
+        (cause, "name the further pages by `next`, or by {page}, {offset} or {cursor} in `list`")
     };
     format!(
         "the list lacks {} writes, but {cause}; add a `read` for one item, or {remedy}",

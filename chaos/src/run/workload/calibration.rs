@@ -283,7 +283,7 @@ fn invisible(recorder: &Recorder<'_>, read: &Performed, patience: Duration) -> B
     let remedy = match read.is_done() {
         true => format!(
             "`{key}` has to show what `write` stores, to all clients, so `setup` logs them in as one user. A list with \
-             pages may need {{page}}, {{offset}} or {{cursor}}. If the app has stored nothing, `success` tells its errors \
+             pages may need `next`, {{page}}, {{offset}} or {{cursor}}. If the app has stored nothing, `success` tells its errors \
              from a success; if it is slow, raise `settle`"
         ),
         false => remedy(key, &read.judgement),

@@ -141,7 +141,10 @@ impl Inspector {
     fn page(&self, response: &Response, html: Option<&scraper::Html>, variables: &Variables) -> Page {
         let mut page = Page { items: Items::of(&response.body, html, &self.values), ..Page::default() };
         match &self.paging {
-            Paging::Links => page.link = next_page(response, html),
+            Paging::Links(None) => page.link = next_page(response, html),
+            Paging::Links(Some(source)) => {
+                page.link = response.take(source).and_then(|link| response.url.join(&link).ok())
+            }
             Paging::Cursor(source) => page.cursor = response.take(source),
             Paging::Number { .. } | Paging::Offset { .. } => {
                 let position = self.paging.first().and_then(|(name, _)| variables.get(name)?.parse().ok());

@@ -84,7 +84,7 @@ impl<'a> Recorder<'a> {
                 }
             };
             // A link that leaves the scenario's apps ends the list, which then counts as one with a cap.
-            if exchange.own.is_none() && *paging == Paging::Links {
+            if exchange.own.is_none() && matches!(paging, Paging::Links(_)) {
                 break;
             }
 

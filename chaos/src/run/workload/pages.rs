@@ -94,7 +94,7 @@ impl Paging {
         match self {
             Self::Number { first } => Some(("page", first.to_string())),
             Self::Offset { .. } => Some(("offset", "0".to_owned())),
-            Self::Links | Self::Cursor(_) => None,
+            Self::Links(_) | Self::Cursor(_) => None,
         }
     }
 
@@ -144,8 +144,8 @@ impl Walk {
                     page_size.map(|size| size as usize).or(counted).ok_or(WalkError::NoPageSize)?;
                 Next::Variable("offset", self.offset.to_string())
             }
-            Paging::Links | Paging::Cursor(_) if self.idle_pages >= MAX_EMPTY_LINKED => Next::End,
-            Paging::Links => {
+            Paging::Links(_) | Paging::Cursor(_) if self.idle_pages >= MAX_EMPTY_LINKED => Next::End,
+            Paging::Links(_) => {
                 page.link.filter(|link| self.visited.insert(link.to_string())).map_or(Next::End, Next::Link)
             }
             Paging::Cursor(_) => {
@@ -324,7 +324,7 @@ mod tests {
 
     #[test]
     fn links_and_cursors_end_in_a_circle_and_at_the_limit() {
-        let mut walk = Walk::new(Paging::Links, 9);
+        let mut walk = Walk::new(Paging::Links(None), 9);
         let linked =
             |target: usize| Page { link: format!("http://app/{target}").parse().ok(), ..page("old") };
         assert!(matches!(walk.on_page(linked(0)), Ok(Next::Link(_))));

@@ -21,6 +21,8 @@ fn paged_app(database: &mut Database, call: &Call) -> Reply {
 
     match (call.uri.path(), next) {
         ("/field", next) => reply(200, json!({ "next": next, "results": items })),
+        ("/other-header", Some(next)) => ([("next-page", next)], reply(200, json!(items))).into_response(),
+        ("/unusual", next) => reply(200, json!({ "older": next, "results": items })),
         ("/header", Some(next)) => {
             ([("link", format!("<{next}>; rel=\"next\""))], reply(200, json!(items))).into_response()
         }
@@ -56,9 +58,10 @@ async fn assert_true_verdicts(list: &str) {
 
 #[tokio::test]
 async fn links_to_further_pages_are_followed() {
-    for path in ["field", "header", "html"] {
+    for path in ["field", "header", "other-header", "html"] {
         assert_true_verdicts(&format!("list = 'GET /{path}'")).await;
     }
+    assert_true_verdicts("list = 'GET /unusual'\nnext = 'older'").await;
 }
 
 #[tokio::test]
