@@ -111,8 +111,13 @@ impl<'r> Judge<'r> {
         (0..history.len()).filter(|index| condition(&history[*index])).collect()
     }
 
+    /// The writes before the final reads, which are the ones that these look for.
     fn writes(&self, outcome: Outcome) -> Vec<usize> {
-        self.select(|record| record.operation.action.is_write() && record.operation.outcome == outcome)
+        self.select(|record| {
+            record.operation.action.is_write()
+                && record.operation.outcome == outcome
+                && record.phase != Some(Phase::AfterHealing)
+        })
     }
 
     fn reads(&self) -> Vec<usize> {
@@ -171,7 +176,8 @@ impl<'r> Judge<'r> {
         };
 
         let Some((region, [first, last])) = not_writing.first_key_value() else {
-            let writes = self.writes(Outcome::Done).into_iter().map(|write| &history[write]);
+            let writes =
+                history.iter().filter(|record| record.operation.action.is_write() && record.is_done());
             let late = writes.filter(|write| write.phase == Some(Phase::AfterHealing));
             let regions: BTreeSet<&str> = late.map(|write| write.from.as_str()).collect();
             return (!regions.is_empty())
@@ -240,7 +246,7 @@ impl<'r> Judge<'r> {
         let WorkloadRecord { expect, analysis, kind, cap, .. } = self.workload;
         let regions: String =
             analysis.lost_in.iter().map(|(region, count)| format!(", {count} in {region}")).collect();
-        let missing = kind.describe_loss(self.writes_before_final_reads()) + &regions;
+        let missing = kind.describe_loss(self.writes(Outcome::Done).len()) + &regions;
         let rule = Rule::new("no_lost_writes", expect.no_lost_writes, "no acknowledged write is lost")
             .counting(&analysis.lost, &missing);
 
@@ -262,12 +268,6 @@ impl<'r> Judge<'r> {
         }
     }
 
-    /// The acknowledged writes that the final reads have looked for.
-    fn writes_before_final_reads(&self) -> usize {
-        let writes = self.writes(Outcome::Done).into_iter();
-        writes.filter(|write| self.workload.history[*write].phase != Some(Phase::AfterHealing)).count()
-    }
-
     fn duplicates(&self) -> Rule<'r> {
         let WorkloadRecord { expect, analysis, history, .. } = self.workload;
         let mut rule = Rule::new("no_duplicates", expect.no_duplicates, "no write is applied twice")
@@ -275,7 +275,7 @@ impl<'r> Judge<'r> {
 
         if !history.iter().any(|record| matches!(record.operation.action, Action::List { .. })) {
             rule.observed = "only the `list` of a set shows them".into();
-        } else if analysis.duplicates.count >= self.writes_before_final_reads() as u64 {
+        } else if analysis.duplicates.count >= self.writes(Outcome::Done).len() as u64 {
             rule.observed +=
                 ", that is all; if a page shows each value twice, `pattern` says which one counts";
         }
