@@ -6,6 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use cookie_store::CookieStore;
 use http::{HeaderMap, HeaderValue, Method, Request, header};
+use rustls::pki_types::InvalidDnsNameError;
 use skein_model::RegionCode;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -14,9 +15,8 @@ use url::{Position, Url};
 use super::form::Form;
 use super::{
     Connection, Endpoint, Exchange, Hop, Problem, RequestTemplate, Response, SendError, Source, Variables,
-    decode, html, offload,
+    decode, html, is_login_url, offload,
 };
-use crate::run::RunError;
 
 /// The most redirects that are followed for one request.
 const MAX_REDIRECTS: usize = 10;
@@ -51,7 +51,7 @@ impl Browser {
         region: RegionCode,
         endpoints: &[&Endpoint],
         timeout: Duration,
-    ) -> Result<Self, RunError> {
+    ) -> Result<Self, InvalidDnsNameError> {
         let apps: Result<_, _> = endpoints.iter().map(|endpoint| Connection::new(endpoint)).collect();
         Ok(Self {
             number,
@@ -59,7 +59,7 @@ impl Browser {
             variables: [("client".to_owned(), number.to_string()), ("region".to_owned(), region.to_string())]
                 .into(),
             timeout,
-            apps: apps.map_err(|error| RunError::Client(error.to_string()))?,
+            apps: apps?,
             cookies: CookieStore::default(),
         })
     }
@@ -223,7 +223,7 @@ impl Browser {
             Err(problem("the app demands HTTPS, which clients use if its fly.toml has `force_https = true`"))
         } else if hops > MAX_REDIRECTS || (is_same && !next.method.is_safe()) {
             Err(problem("the redirects do not end"))
-        } else if !next.method.is_safe() && super::is_login_url(&link) && !super::is_login_url(&request.url) {
+        } else if !next.method.is_safe() && is_login_url(&link) && !is_login_url(&request.url) {
             // A login could pass the write on, and it must not be sent twice.
             Err(problem("a write is not sent to the login"))
         } else {

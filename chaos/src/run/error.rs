@@ -1,12 +1,11 @@
 //! The errors of a run.
 
-use std::io;
 use std::path::PathBuf;
+use std::{fmt, io};
 
+use rustls::pki_types::InvalidDnsNameError;
 use skein_api_client::CallError;
 use skein_model::{AppName, NodeName, RegionCode};
-
-use super::workload::Unfit;
 
 /// The reasons why a scenario can't be run on a cluster.
 #[derive(Debug, thiserror::Error)]
@@ -37,4 +36,27 @@ pub enum RunError {
     NotReady { probe: String, within: String, last: String },
     #[error("set up the clients of the load: {0}")]
     Client(String),
+}
+
+impl From<InvalidDnsNameError> for RunError {
+    fn from(error: InvalidDnsNameError) -> Self {
+        Self::Client(error.to_string())
+    }
+}
+
+/// Why a workload can't judge its app.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Unfit {
+    pub(super) cause: String,
+    pub(super) request: String,
+    pub(super) response: String,
+    /// Names the keys of the workload that would help.
+    pub(super) remedy: String,
+}
+
+impl fmt::Display for Unfit {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { cause, request, response, remedy } = self;
+        write!(f, "{cause}\n  request:  {request}\n  response: {response}\n  to fix:   {remedy}")
+    }
 }

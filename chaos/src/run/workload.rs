@@ -16,6 +16,7 @@ mod pages;
 mod recorder;
 mod session;
 mod settling;
+mod team;
 mod values;
 
 #[cfg(test)]
@@ -32,11 +33,11 @@ use skein_model::{MachineId, Random as _, RegionCode};
 use tokio::time::Instant;
 
 use self::aftermath::Aftermath;
-pub(super) use self::calibration::Unfit;
 pub(super) use self::exempt::Presence;
 use self::recorder::{Log, Recorder};
 use self::session::Session;
 use self::settling::Patience;
+use self::team::Team;
 use super::clock::RunClock;
 use super::error::RunError;
 use super::logs;
@@ -45,8 +46,6 @@ use crate::client::Browser;
 use crate::record::{Analysis, Phase, WorkloadRecord};
 use crate::scenario::Workload;
 use crate::workloads::Written;
-
-const RETRY_PAUSE: Duration = Duration::from_millis(250);
 
 /// How long a workload waits for its app.
 #[derive(Debug, Clone, Copy)]
@@ -68,12 +67,8 @@ impl Limits {
 }
 
 pub(super) struct WorkloadRun<'a> {
-    recorder: Recorder<'a>,
+    team: Team<'a>,
     limits: Limits,
-    /// Those of each region follow each other.
-    clients: Vec<Session>,
-    /// One for each region. They write nothing, so no cookie leads them to the primary.
-    readers: Vec<Session>,
 }
 
 impl<'a> WorkloadRun<'a> {
@@ -94,9 +89,9 @@ impl<'a> WorkloadRun<'a> {
         let mut clients: Vec<Session> = sessions.collect::<Result<_, RunError>>()?;
         let readers = clients.split_off(clients.len() - workload.from.len());
 
-        let mut run = Self { recorder: Recorder::new(workload, api.clone()), limits, clients, readers };
-        match run.calibrate(limits.calibration).await {
-            Ok(()) => Ok(run),
+        let mut team = Team { recorder: Recorder::new(workload, api.clone()), clients, readers };
+        match team.calibrate(limits.calibration).await {
+            Ok(()) => Ok(Self { team, limits }),
             Err(unfit) => Err(RunError::CannotJudge {
                 workload: workload.name.clone(),
                 unfit,
@@ -109,11 +104,11 @@ impl<'a> WorkloadRun<'a> {
     /// Writes and reads until the load ends. `report` gets the time of each operation, or `None` if it was not done.
     pub(super) async fn play(&mut self, clock: &RunClock, seed: u64, report: &dyn Fn(Option<Duration>)) {
         let began = clock.began;
-        let recorder = &self.recorder;
+        let recorder = &self.team.recorder;
         let workload = recorder.workload;
         recorder.begin_run(began);
 
-        let interval_s = self.clients.len() as f64 / workload.rate;
+        let interval_s = self.team.clients.len() as f64 / workload.rate;
         let play = async |session: &mut Session| {
             let mut rng = Seed::new(seed).child(&format!("{} {}", workload.name, session.browser.number));
             let mut due_s = interval_s * rng.fraction();
@@ -138,17 +133,18 @@ impl<'a> WorkloadRun<'a> {
                 due_s = (due_s + interval_s * (0.5 + rng.fraction())).max(began.elapsed().as_secs_f64());
             }
         };
-        join_all(self.clients.iter_mut().map(&play)).await;
+        join_all(self.team.clients.iter_mut().map(&play)).await;
     }
 
     /// Examines the app after healing, and judges the history. `regions` has those of the Machines.
     pub(super) async fn finish(
-        mut self,
+        self,
         exempt: &BTreeSet<RegionCode>,
         regions: &BTreeMap<MachineId, RegionCode>,
     ) -> WorkloadRecord {
-        let workload = self.recorder.workload;
-        let Limits { catching_up, recovery, .. } = self.limits;
+        let Self { mut team, limits } = self;
+        let workload = team.recorder.workload;
+        let Limits { catching_up, recovery, .. } = limits;
         let settle = workload.settle;
         let aftermath = Aftermath {
             healed: Instant::now(),
@@ -159,20 +155,20 @@ impl<'a> WorkloadRun<'a> {
             },
             exempt: workload.from.iter().copied().filter(|region| exempt.contains(region)).collect(),
         };
-        self.recorder.phase.set(Some(Phase::AfterHealing));
+        team.recorder.phase.set(Some(Phase::AfterHealing));
 
         if let Some(settle) = settle {
-            self.watch(aftermath.healed + settle).await;
+            team.watch(aftermath.healed + settle).await;
         }
-        let actions = workload.kind.final_reads(workload, &self.recorder.log.borrow().ledger);
-        self.read_until_settled(actions, &aftermath).await;
+        let actions = workload.kind.final_reads(workload, &team.recorder.log.borrow().ledger);
+        team.read_until_settled(actions, &aftermath).await;
         // A write to a register would hide a lost value, so this comes after the reads.
         let not_writing =
-            if workload.expect.writes_again { self.write_again(&aftermath).await } else { BTreeMap::new() };
-        let cap = self.examine_cap(&aftermath).await;
-        self.recorder.finish_lookups().await;
+            if workload.expect.writes_again { team.write_again(&aftermath).await } else { BTreeMap::new() };
+        let cap = team.examine_cap(&aftermath).await;
+        team.recorder.finish_lookups().await;
 
-        let Log { mut history, without_id, .. } = self.recorder.log.take();
+        let Log { mut history, without_id, .. } = team.recorder.log.take();
         for record in &mut history {
             record.served_from = record.machine.and_then(|machine| regions.get(&machine).copied());
         }
@@ -180,7 +176,7 @@ impl<'a> WorkloadRun<'a> {
             name: workload.name.clone(),
             kind: workload.kind,
             expect: workload.expect.clone(),
-            value_offset: self.recorder.inspector.values.offset,
+            value_offset: team.recorder.inspector.values.offset,
             analysis: Analysis::of(workload.kind, &history),
             history,
             without_id,

@@ -9,8 +9,9 @@ use skein_faults::place::{self, RANDOM};
 use skein_model::{AppName, RegionCode};
 use skein_testbed::NodeSpec;
 
-use super::workload::{MAX_OPERATIONS, Workload};
+use super::workload::MAX_OPERATIONS;
 use super::{AppSpec, Expect, Load, Ready, Scenario, Step, TimedFault};
+use crate::workloads::Workload;
 
 /// What was read, with the positions that later checks need.
 pub(super) struct Parts {

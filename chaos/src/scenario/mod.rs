@@ -39,10 +39,8 @@ pub use types::{
     AppSpec, CalledMachine, ClusterSpec, Command, DeployOptions, Load, Probe, Ready, ReadyRequest,
     SAMPLE_APP, Scenario, StandIn, Step, StepRole, TimedFault, WritesPlace,
 };
-pub(crate) use workload::Paging;
-pub use workload::{Guarantees, Workload};
 
-pub use crate::workloads::WorkloadKind;
+pub use crate::workloads::{Guarantees, Workload, WorkloadKind};
 
 #[cfg(test)]
 mod tests;

@@ -12,8 +12,8 @@ use skein_testbed::NodeSpec;
 use super::expect::Expect;
 use super::order::Order;
 use super::surroundings::AppFile;
-use super::workload::Workload;
 use crate::client::RequestTemplate;
+use crate::workloads::Workload;
 
 /// The app that a scenario uses when it describes none: Skein's sample app.
 pub const SAMPLE_APP: &str = "hello";

@@ -4,8 +4,7 @@ use skein_consistency::{Action, Anomalies, Operation};
 use skein_model::Random as _;
 use skein_model::random::Seed;
 
-use super::{Kind, Ledger, Restriction, Written};
-use crate::scenario::Workload;
+use super::{Kind, Ledger, Restriction, Workload, Written};
 
 pub(super) struct Register;
 

@@ -4,8 +4,7 @@ use skein_consistency::{Action, Anomalies, Operation};
 use skein_model::Random as _;
 use skein_model::random::Seed;
 
-use super::{Kind, Ledger, Restriction, Written};
-use crate::scenario::Workload;
+use super::{Kind, Ledger, Restriction, Workload, Written};
 
 /// A read asks for one of so many latest items, which are the ones that a replica may lack.
 const RECENT_ITEMS: usize = 5;

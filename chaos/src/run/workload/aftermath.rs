@@ -9,9 +9,9 @@ use skein_model::RegionCode;
 use tokio::time::Instant;
 
 use super::recorder::{Performed, Recorder};
-use super::session::Session;
+use super::session::{RETRY_PAUSE, Session};
 use super::settling::{Patience, Sample, Settling};
-use super::{RETRY_PAUSE, WorkloadRun};
+use super::team::Team;
 use crate::record::operations;
 use crate::workloads::Ledger;
 
@@ -31,7 +31,7 @@ pub(super) struct Aftermath {
     pub(super) exempt: BTreeSet<RegionCode>,
 }
 
-impl WorkloadRun<'_> {
+impl Team<'_> {
     /// Reads until `end`, for effects that come and go. The final reads show those that stay.
     pub(super) async fn watch(&mut self, end: Instant) {
         let recorder = &self.recorder;
@@ -53,7 +53,7 @@ impl WorkloadRun<'_> {
     pub(super) async fn read_until_settled(&mut self, actions: Vec<Action>, aftermath: &Aftermath) {
         let recorder = &self.recorder;
         let workload = recorder.workload;
-        let mut teams = copies(&self.readers, actions.len().clamp(1, FINAL_READERS));
+        let mut crews = copies(&self.readers, actions.len().clamp(1, FINAL_READERS));
         let Aftermath { healed, patience, exempt } = aftermath;
         let mut settling = Settling::new(
             actions,
@@ -65,9 +65,9 @@ impl WorkloadRun<'_> {
 
         let mut bad_rounds = 0_u32;
         while !settling.is_over() {
-            let rounds = teams.iter_mut().map(|team| {
-                let due = settling.due(team[0].browser.region);
-                read_round(recorder, team, due)
+            let rounds = crews.iter_mut().map(|crew| {
+                let due = settling.due(crew[0].browser.region);
+                read_round(recorder, crew, due)
             });
             let mut samples: Vec<Sample> = join_all(rounds).await.into_iter().flatten().collect();
             count_missing(recorder, &mut samples);
@@ -78,12 +78,12 @@ impl WorkloadRun<'_> {
 
             // Some apps show an empty list to a client whose login has ended.
             bad_rounds += u32::from(is_bad);
-            for session in teams.iter_mut().flatten() {
+            for session in crews.iter_mut().flatten() {
                 session.has_ended |= is_bad && bad_rounds.is_power_of_two();
             }
         }
 
-        self.readers = teams.into_iter().map(|mut team| team.swap_remove(0)).collect();
+        self.readers = crews.into_iter().map(|mut crew| crew.swap_remove(0)).collect();
         for index in settling.finals() {
             recorder.log.borrow_mut().history[index].operation.is_final = true;
         }
@@ -144,8 +144,8 @@ fn copies(readers: &[Session], count: usize) -> Vec<Vec<Session>> {
 }
 
 /// Shares the reads of one region out among its readers.
-async fn read_round(recorder: &Recorder<'_>, team: &mut [Session], due: Vec<(usize, Action)>) -> Vec<Sample> {
-    let shares = due.chunks(due.len().div_ceil(team.len()).max(1));
+async fn read_round(recorder: &Recorder<'_>, crew: &mut [Session], due: Vec<(usize, Action)>) -> Vec<Sample> {
+    let shares = due.chunks(due.len().div_ceil(crew.len()).max(1));
     let read = async |(session, share): (&mut Session, &[(usize, Action)])| {
         let region = session.browser.region;
         let mut samples = Vec::new();
@@ -161,7 +161,7 @@ async fn read_round(recorder: &Recorder<'_>, team: &mut [Session], due: Vec<(usi
         }
         samples
     };
-    join_all(team.iter_mut().zip(shares).map(&read)).await.into_iter().flatten().collect()
+    join_all(crew.iter_mut().zip(shares).map(&read)).await.into_iter().flatten().collect()
 }
 
 /// Checks the history as if the reads of this round were the final ones.

@@ -1,6 +1,5 @@
 //! Tries a workload without faults. If it does not work then, a verdict would judge the workload and not the app.
 
-use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,9 +11,10 @@ use tokio::time::Instant;
 use super::inspect::Trail;
 use super::outcome::{Judgement, Objection};
 use super::recorder::{Performed, Recorder};
-use super::session::{Session, SetupFailure};
-use super::{RETRY_PAUSE, WorkloadRun};
+use super::session::{RETRY_PAUSE, Session, SetupFailure};
+use super::team::Team;
 use crate::client::one_line;
+use crate::run::error::Unfit;
 use crate::workloads::{Ledger, Written};
 
 /// The number of acknowledged writes that is enough.
@@ -25,23 +25,6 @@ const MAX_REFUSALS: usize = 10;
 const LOGINS_AT_ONCE: usize = 4;
 /// How much of the body of a request a message quotes, in characters.
 const QUOTED: usize = 300;
-
-/// Why a workload can't judge its app.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Unfit {
-    cause: String,
-    request: String,
-    response: String,
-    /// Names the keys of the workload that would help.
-    remedy: String,
-}
-
-impl fmt::Display for Unfit {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { cause, request, response, remedy } = self;
-        write!(f, "{cause}\n  request:  {request}\n  response: {response}\n  to fix:   {remedy}")
-    }
-}
 
 impl Unfit {
     fn new(cause: String, trail: &Trail, remedy: &str) -> Self {
@@ -111,7 +94,7 @@ fn remedy(key: &str, judgement: &Judgement) -> String {
     }
 }
 
-impl WorkloadRun<'_> {
+impl Team<'_> {
     /// Sets the clients up, and checks that they can write and read. Each step waits for the app for up to `patience`.
     pub(super) async fn calibrate(&mut self, patience: Duration) -> Result<(), Box<Unfit>> {
         self.set_up(patience).await?;

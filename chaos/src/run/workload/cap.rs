@@ -9,7 +9,8 @@ use skein_consistency::{Action, Value, Violations};
 use tokio::time::Instant;
 
 use super::aftermath::{Aftermath, write_once};
-use super::{RETRY_PAUSE, WorkloadRun};
+use super::session::RETRY_PAUSE;
+use super::team::Team;
 use crate::record::{Cap, OperationRecord, Phase};
 
 /// How much longer the other list has to be. A message or a heading on a page may look like an item.
@@ -18,7 +19,7 @@ const MARGIN: usize = 3;
 const WRITES_PER_ROUND: usize = 6;
 const ROUNDS_WITH_WRITES: usize = 3;
 
-impl WorkloadRun<'_> {
+impl Team<'_> {
     /// Finds out whether the final lists lack items because of a cap. If so, `read` looks for these items.
     pub(super) async fn examine_cap(&mut self, aftermath: &Aftermath) -> Option<Cap> {
         self.try_to_lengthen(aftermath).await;

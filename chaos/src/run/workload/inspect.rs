@@ -13,7 +13,7 @@ use super::outcome::{Asked, Evidence, Judgement, Objection, without_numbers};
 use super::pages::{self, Page};
 use super::values::Values;
 use crate::client::{Exchange, Hop, Response, Source, Success, Variables, html, next_page, one_line};
-use crate::scenario::{Paging, Workload};
+use crate::workloads::{Paging, Workload};
 
 /// How much of a response is kept, in characters.
 const QUOTED: usize = 600;

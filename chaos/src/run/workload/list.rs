@@ -10,7 +10,7 @@ use super::pages::{Listing, Next, Walk};
 use super::recorder::{Observed, Recorder};
 use crate::client::{Browser, RequestTemplate};
 use crate::record::Phase;
-use crate::scenario::Paging;
+use crate::workloads::Paging;
 
 /// The statuses with which apps say that a page number is too high.
 const PAST_THE_END: [u16; 5] = [400, 404, 410, 416, 422];

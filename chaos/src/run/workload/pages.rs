@@ -11,7 +11,7 @@ use url::Url;
 use super::items::{Item, Items};
 use super::values::DIGITS;
 use crate::record::ListSize;
-use crate::scenario::Paging;
+use crate::workloads::Paging;
 
 /// The most pages of a list.
 pub(super) const MAX_PAGES: usize = 1_000;

@@ -5,11 +5,12 @@ use std::time::Duration;
 use skein_consistency::Outcome;
 use tokio::time::Instant;
 
-use super::RETRY_PAUSE;
 use super::inspect::Inspection;
 use super::recorder::Recorder;
 use crate::client::{Browser, RequestTemplate, offload};
 
+/// How long a client waits before it asks an app again.
+pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(250);
 /// The shortest timeout of a request for set-up. Checking a password is slow on purpose.
 const SETUP_TIMEOUT: Duration = Duration::from_secs(30);
 

@@ -46,7 +46,7 @@ impl Sender {
         let template = RequestTemplate::literal(method, &load.path, &load.headers, &load.body);
 
         Ok(Self {
-            connection: Connection::new(&endpoint).map_err(|error| invalid(&error))?,
+            connection: Connection::new(&endpoint)?,
             connections: Semaphore::new(load.connections as usize),
             request: template.fill(&Variables::new()).map_err(|error| invalid(&error))?,
             answer_contains: load.answer_contains.clone(),
