@@ -10,6 +10,8 @@ DEBUG = False
 ALLOWED_HOSTS = ["*"]
 INSTALLED_APPS += ["notes"]
 DATABASES = {"default": {"ENGINE": "django.db.backends.postgresql", "HOST": "db.internal", "NAME": "postgres", "USER": "postgres"}}
+# The usual hasher takes a core for a second with each login.
+PASSWORD_HASHERS = ["django.contrib.auth.hashers.MD5PasswordHasher"]
 LOGGING = {"version": 1, "handlers": {"stderr": {"class": "logging.StreamHandler"}}, "root": {"handlers": ["stderr"]}}
 END
 

@@ -21,6 +21,6 @@ fn verdicts_on_djangos_admin_agree_with_its_database() {
     require!(root);
     require!("psql", "redis-server");
 
-    let table = Table { name: "notes_note", columns: "text", page_size: Some(10) };
+    let table = Table { name: "notes_note", columns: "text", page_size: Some(5) };
     check_verdicts(&Project::generate("admin"), &table);
 }

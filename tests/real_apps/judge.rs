@@ -85,13 +85,13 @@ struct Run {
 
 impl Run {
     fn new(project: &Project, table: &Table, title: &str, scenario: &str) -> Self {
-        let query = format!("select text from {}", table.name);
-        let result = project.run(&format!("{scenario}\n[[check]]\n{}", psql(&query)));
+        let check = psql(&format!("select text from {}", table.name));
+        let result = project.run(&format!("{scenario}\n[[check]]\n{check}"));
         let json: Value = serde_json::from_str(&result.stdout).expect(&result.stderr);
         let record = json["runs"].get(0).expect(&result.stderr);
         let report = format!("{title}:\n{}\n{:#}", result.stderr, record["verdicts"]);
 
-        let rows = rows(record, &query);
+        let rows = rows(record);
         let writes = writes(record);
         for value in rows.keys() {
             let outcome = writes.get(value).map(|write| json_string(&write["outcome"]));
@@ -128,10 +128,10 @@ impl Run {
     }
 }
 
-/// How many rows each value has, by the output of the check that ran `query`.
-fn rows(record: &Value, query: &str) -> BTreeMap<u64, usize> {
+/// How many rows each value has, by the output of the only check.
+fn rows(record: &Value) -> BTreeMap<u64, usize> {
     let steps = record["steps"].as_array().unwrap();
-    let check = steps.iter().find(|step| json_string(&step["text"]).contains(query)).unwrap();
+    let check = steps.iter().find(|step| step["role"] == "check").unwrap();
     assert!(check["error"].is_null(), "{check:#}");
 
     let mut rows = BTreeMap::new();

@@ -30,7 +30,7 @@ fn verdicts_on_a_paged_api_with_tokens_agree_with_its_database() {
     require!(root);
     require!("psql");
 
-    let table = Table { name: "notes_note", columns: "text", page_size: Some(10) };
+    let table = Table { name: "notes_note", columns: "text", page_size: Some(5) };
     check_verdicts(&Project::generate("rest"), &table);
 }
 
@@ -39,6 +39,6 @@ fn verdicts_on_a_graphql_server_agree_with_its_database() {
     require!(root);
     require!("psql", "node", "npm");
 
-    let table = Table { name: "notes", columns: "text", page_size: Some(10) };
+    let table = Table { name: "notes", columns: "text", page_size: Some(5) };
     check_verdicts(&Project::generate("graphql"), &table);
 }

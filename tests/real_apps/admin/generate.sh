@@ -13,5 +13,5 @@ cat >notes/admin.py <<'END'
 from django.contrib import admin
 from .models import Note
 
-admin.site.register(Note, list_per_page=10)
+admin.site.register(Note, list_per_page=5)
 END

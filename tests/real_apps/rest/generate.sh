@@ -1,5 +1,5 @@
 #!/bin/sh
-# Generates an API for notes with Django REST framework. It demands a token, and has ten notes on a page.
+# Generates an API for notes with Django REST framework. It demands a token, and has five notes on a page.
 set -eu
 
 sh ../django.sh
@@ -10,7 +10,7 @@ REST_FRAMEWORK = {
     "DEFAULT_AUTHENTICATION_CLASSES": ["rest_framework.authentication.TokenAuthentication"],
     "DEFAULT_PERMISSION_CLASSES": ["rest_framework.permissions.IsAuthenticated"],
     "DEFAULT_PAGINATION_CLASS": "rest_framework.pagination.PageNumberPagination",
-    "PAGE_SIZE": 10,
+    "PAGE_SIZE": 5,
 }
 END
 
