@@ -32,7 +32,7 @@ jobs:
         run: |
           git config --global --add safe.directory "$PWD"
           rustup component add clippy rustfmt
-          .ci/install
+          .ci/install full
           echo "$PWD/target/tools/bin" >>"$GITHUB_PATH"
       - run: ${{ matrix.command }}
         env:
