@@ -1,6 +1,7 @@
 //! Forms, logins and redirects.
 
 use super::*;
+use crate::client::RequestTemplate;
 
 const FORMS: &str = "kind = 'set'
     setup = { form = '/login', fields = { password = 'secret' } }
@@ -131,4 +132,34 @@ async fn redirect_that_has_always_meant_success_does_so_while_its_page_fails() {
     };
 
     run(&format!("{WRITE}list = 'GET /notes'"), app, |_| ()).await.unwrap().assert_survived();
+}
+
+#[tokio::test]
+async fn redirect_reaches_another_app_of_the_scenario_without_the_headers_of_the_first() {
+    let mut servers = JoinSet::new();
+    let mut endpoint = async |host: &str, router| Endpoint {
+        address: serve(&mut servers, router).await,
+        host: host.into(),
+        tls: None,
+        is_sample: false,
+        keeps_writes: false,
+    };
+    let redirecting =
+        axum::Router::new().fallback(async || redirect(302, "https://other.localhost:8443/page"));
+    let echoing = axum::Router::new().fallback(async |headers: HeaderMap| format!("{headers:?}"));
+    let own = endpoint("app.localhost", redirecting).await;
+    let other = endpoint("other.localhost", echoing).await;
+    let headers = BTreeMap::from([("authorization".to_owned(), "secret".to_owned())]);
+    let request = RequestTemplate::literal(Method::GET, "/", &headers, "");
+    let send = async |endpoints: &[&Endpoint]| {
+        let browser = Browser::new(1, "iad".parse().unwrap(), endpoints, Duration::from_secs(60));
+        browser.unwrap().send(&request).await
+    };
+
+    let followed = send(&[&own, &other]).await;
+    let stopped = send(&[&own]).await;
+
+    let echo = &followed.last().response.as_ref().unwrap().body;
+    assert!(echo.contains("other.localhost") && !echo.contains("secret"), "{echo}");
+    assert_eq!((stopped.hops.len(), stopped.stopped.is_some()), (1, true));
 }
