@@ -170,7 +170,10 @@ fn write_that_reaches_no_machine_is_certainly_not_done() {
     ]);
     assert_broken(
         &record,
-        &["right: each region reads everything after healing", "right: each region takes writes again"],
+        &[
+            "right: each region reads everything after healing: 0 of 1 final reads succeeded; those in iad kept failing",
+            "right: each region takes writes again",
+        ],
     );
     assert!(
         has_write(&record["workloads"][0], |write| write["status"] == 503 && write["outcome"] == "not_done")

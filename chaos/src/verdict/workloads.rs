@@ -141,6 +141,9 @@ impl Judge<'_> {
     }
 
     fn check_final_reads(&self) -> Finding {
+        let finding = |answer, observed, proof: &[usize]| {
+            self.finding("final_reads", "each region reads everything after healing", answer, observed, proof)
+        };
         let all = self.select(|record| record.operation.is_final).len();
         let failed = self.select(|record| record.operation.is_final && !record.is_done());
         let mut proof = Vec::new();
@@ -150,13 +153,17 @@ impl Judge<'_> {
             proof.extend(self.select(|record| record.from == region && record.is_done()).last());
             proof.push(last);
         }
-        let (answer, observed) = match (all, failed.len()) {
-            (0, _) => (Answer::Undecided, "no region is left that answers".to_owned()),
-            (_, failures) => {
-                (answer(failures == 0), format!("{} of {all} final reads succeeded", all - failures))
-            }
-        };
-        self.finding("final_reads", "each region reads everything after healing", answer, observed, &proof)
+        if all == 0 {
+            return finding(Answer::Undecided, "no region is left that answers".to_owned(), &[]);
+        }
+
+        let mut observed = format!("{} of {all} final reads succeeded", all - failed.len());
+        let silent: BTreeSet<&str> =
+            failed.iter().map(|read| self.workload.history[*read].from.as_str()).collect();
+        if !silent.is_empty() {
+            observed += &format!("; those in {} kept failing", Vec::from_iter(silent).join(", "));
+        }
+        finding(answer(failed.is_empty()), observed, &proof)
     }
 
     /// The app is not blamed for the time in which a request could not reach it, or it was stopped itself.
