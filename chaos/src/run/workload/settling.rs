@@ -1,7 +1,7 @@
 //! Decides how often the final reads are repeated, and which of them count.
 //!
 //! An app may read from several replicas in turn, so one good read proves little. A read is settled after several good
-//! rounds in a row. When the app's time is up, some more rounds are kept whatever they show.
+//! rounds in a row. When the app's time is up, some more rounds are kept, good or bad.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
