@@ -48,7 +48,7 @@ impl Judge<'_> {
         }
         if let Some(Cap { unlisted, .. }) = cap {
             gaps.push(format!(
-                "{name}: duplicates of {unlisted} items: not checked; the list leaves them out"
+                "{name}: duplicates of {unlisted} items, and whether full lists are stale: not checked; the list leaves items out"
             ));
         }
         gaps
