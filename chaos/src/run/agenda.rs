@@ -31,6 +31,10 @@ impl<'a> Planned<'a> {
         }
     }
 
+    fn is_under_load(self) -> bool {
+        matches!(self, Self::Step(step) if step.under_load)
+    }
+
     /// Until when the load has to last, so that it sees the effects.
     fn needs_load_until(self) -> Duration {
         match self {
@@ -63,6 +67,8 @@ pub(super) struct Agenda<'a> {
     scheduled: BTreeSet<(Duration, Reverse<usize>)>,
     /// The number of entries that wait for others.
     waiting: usize,
+    /// The number of steps with `under_load` that have not ended.
+    under_load: usize,
     /// The `duration` of the scenario.
     duration: Duration,
     /// The end of the load, if nothing waits any more.
@@ -81,7 +87,9 @@ impl<'a> Agenda<'a> {
         let scheduled: BTreeSet<_> =
             free.map(|index| (entries[index].earliest_start(), Reverse(index))).collect();
         let waiting = entries.len() - scheduled.len();
-        Self { entries, waits, scheduled, waiting, duration: scenario.duration, end: scenario.duration }
+        let under_load = entries.iter().filter(|entry| entry.is_under_load()).count();
+        let duration = scenario.duration;
+        Self { entries, waits, scheduled, waiting, under_load, duration, end: duration }
     }
 
     /// Whether everything has begun.
@@ -91,7 +99,7 @@ impl<'a> Agenda<'a> {
 
     /// When the load ends; `None` while that depends on something that has not ended.
     pub(super) fn end(&self) -> Option<Duration> {
-        (self.waiting == 0).then_some(self.end)
+        (self.waiting == 0 && self.under_load == 0).then_some(self.end)
     }
 
     pub(super) fn next_at(&self) -> Option<Duration> {
@@ -103,11 +111,19 @@ impl<'a> Agenda<'a> {
         let (at, Reverse(index)) = self.scheduled.pop_first()?;
         let planned = self.entries[index];
         let delay = at - planned.earliest_start();
-        Some(Due { id: EntryId(index), planned, delay, is_awaited: self.waits.is_awaited(index) })
+        let is_awaited = self.waits.is_awaited(index) || planned.is_under_load();
+        Some(Due { id: EntryId(index), planned, delay, is_awaited })
     }
 
     /// Notes an end, whether it was a success or not.
     pub(super) fn on_ended(&mut self, id: EntryId, at: Duration) {
+        let ended = self.entries[id.0];
+        if ended.is_under_load() {
+            // The time that `duration` has left after the start of the step counts from its end.
+            self.end = self.end.max(at + self.duration.saturating_sub(ended.earliest_start()));
+            self.under_load -= 1;
+        }
+
         for Released { index, origin } in self.waits.on_ended(id.0, at) {
             let planned = self.entries[index];
             let delay = origin.saturating_sub(planned.order().earliest);
@@ -168,6 +184,13 @@ mod tests {
         let fixed = "step = [{ name = 'deploy', at = '1s', run = 'apps list' }]
             fault = [{ name = 'kill', at = '2s', for = '3s', inject = 'kill iad-1' }]";
         assert_eq!(play(fixed, 30), ("deploy 1, kill 2".to_owned(), 10));
+    }
+
+    #[test]
+    fn load_outlasts_only_a_step_that_asks_for_it() {
+        let step = |rest| format!("step = [{{ at = '1s', run = 'apps list'{rest} }}]");
+        assert_eq!(play(&step(", under_load = true"), 30).1, 36);
+        assert_eq!(play(&step(""), 30).1, 6);
     }
 
     #[test]

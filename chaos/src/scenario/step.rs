@@ -25,7 +25,8 @@ pub(super) fn read_step(
 ) -> Option<Vec<Step>> {
     let order = Order::read(fields);
     let times = timing.times(fields, Duration::ZERO);
-    let step = Step { order, ..read(fields, StepRole::Step, surroundings)? };
+    let under_load = fields.optional("under_load", value::boolean).unwrap_or_default();
+    let step = Step { order, under_load, ..read(fields, StepRole::Step, surroundings)? };
     Some(times?.into_iter().map(|at| Step { at, ..step.clone() }).collect())
 }
 

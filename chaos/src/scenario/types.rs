@@ -72,9 +72,9 @@ impl Scenario {
         self.faults.iter().map(|timed| &timed.fault).find(|fault| fault.is_between_apps(&self.all_nodes))
     }
 
-    /// Whether anything has an `after`, so that the run can last longer than [`Self::duration`].
+    /// Whether anything has `after` or `under_load`, so that the run can last longer than [`Self::duration`].
     pub fn has_waits(&self) -> bool {
-        self.orders().any(|order| !order.after.is_empty())
+        self.orders().any(|order| !order.after.is_empty()) || self.steps.iter().any(|step| step.under_load)
     }
 
     /// Those of the faults, then of the steps, then of the loads.
@@ -297,6 +297,8 @@ pub struct Step {
     pub killed_after: Option<Duration>,
     /// The maximum duration of the command.
     pub within: Option<Duration>,
+    /// Whether the load goes on until the command has ended.
+    pub under_load: bool,
 }
 
 impl Step {
@@ -311,6 +313,7 @@ impl Step {
             fails_with: None,
             killed_after: None,
             within: None,
+            under_load: false,
         }
     }
 }
