@@ -16,6 +16,11 @@ pub use self::workload::{Analysis, OperationRecord, WorkloadRecord};
 pub(crate) use self::workload::{Cap, ListSize, Phase, operations};
 use crate::scenario::{Expect, StepRole};
 
+/// The words in [`FailureKind::problem`] for a request whose client has given up.
+pub(crate) const NO_ANSWER_IN_TIME: &str = "no complete answer within";
+/// The [`StepRecord::error`] of a command that was killed at its time limit.
+pub(crate) const STEP_TIMED_OUT: &str = "it had not ended in time, and was killed; `within` gives it longer";
+
 /// A finished run. All times are in milliseconds since its load began.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct RunRecord {
@@ -58,6 +63,19 @@ pub struct RunRecord {
     #[serde(default)]
     pub traces: RunTraces,
     pub verdicts: Verdicts,
+}
+
+#[cfg(test)]
+impl RunRecord {
+    /// A run in which nothing has happened.
+    pub(crate) fn empty() -> Self {
+        let record = serde_json::json!({
+            "scenario": "test", "title": "", "seed": 1, "repeat": "", "began": "", "nodes": [], "length_ms": 0,
+            "expect": Expect::default(), "timeline": [], "steps": [], "traffic": Traffic::default(), "faults": [],
+            "starts": [], "agreements": [], "violations": [], "verdicts": Verdicts::default(),
+        });
+        serde_json::from_value(record).unwrap()
+    }
 }
 
 /// A scenario that could not be run, and so has no record.

@@ -3,6 +3,7 @@
 mod circumstances;
 mod ids;
 mod requests;
+mod timing;
 mod workloads;
 
 pub(crate) use self::circumstances::{needs_logs, shown_lines};
@@ -36,6 +37,7 @@ pub fn judge(record: &RunRecord) -> Verdicts {
     ids::number_repetitions(&mut happened);
     ids::number_repetitions(&mut survived);
     for finding in &mut survived {
+        finding.about_time = timing::is_about_time(finding, record);
         circumstances::add(finding, record);
     }
 

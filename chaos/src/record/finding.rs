@@ -28,6 +28,9 @@ pub struct Finding {
     /// Whether the run can't tell if it holds. `held` is then false, and `observed` says why.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub undecided: bool,
+    /// Whether it is about a time limit, so that a busy host alone can break it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub about_time: bool,
     /// What was observed.
     pub observed: String,
     /// Further lines that lead to the cause. If it held, only the last output of a command.
@@ -107,6 +110,7 @@ impl Finding {
             expected,
             held,
             undecided: false,
+            about_time: false,
             observed,
             evidence: Vec::new(),
             request: None,

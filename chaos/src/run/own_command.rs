@@ -41,7 +41,7 @@ pub struct Shell {
 pub(super) enum CommandError {
     #[error("exit code {0}")]
     Exit(i32),
-    #[error("it had not ended in time, and was killed; `within` gives it longer")]
+    #[error("{}", crate::record::STEP_TIMED_OUT)]
     TimedOut,
     /// The error of a command of `skein`.
     #[error("{0}")]
