@@ -253,7 +253,7 @@ mod tests {
         assert!(error("chaos inject pause nrt-1 --for soon").contains("1.5s"));
         assert!(error("chaos inject pause nrt-1 --for 0s").contains("1ms or more"));
         assert!(error("chaos inject restart nrt-1 --for 10s").contains("--for"));
-        assert!(error("chaos inject crash hello --for 10s").contains("--for"));
+        assert!(error("chaos inject restart iad-1 --for 10s").contains("--for"));
         assert!(error("chaos inject partition iad --two-way").contains("--two-way"));
     }
 }

@@ -228,6 +228,10 @@ fn no_fault_is_injected_into_a_node_that_does_not_allow_faults() {
     let node = first_node(&environment, "allow_faults = false");
     let reply = node.call(&node.operator, "PUT", "/skein/v1/faults/apps").body("[]").reply();
     assert!(reply.status == 403 && reply.text().contains("allow_faults"), "{reply:?}");
+    let dependencies = |method| node.call(&node.operator, method, "/skein/v1/faults/dependencies");
+    for reply in [dependencies("PUT").body(r#"{"for_ms": 1000}"#).reply(), dependencies("GET").reply()] {
+        assert!(reply.status == 403 && reply.text().contains("allow_faults"), "{reply:?}");
+    }
     for (path, body) in [
         ("/skein/v1/faults", r#"{"clock_ahead_ms": 86400000}"#),
         ("/skein/v1/links", r#"{"rules": [{"peer": "lhr-1", "cut": true}]}"#),

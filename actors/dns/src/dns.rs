@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::num::NonZeroU32;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 
 use arc_swap::ArcSwap;
 use futures_util::FutureExt as _;
@@ -27,6 +27,7 @@ use crate::answer::{Answer, Kind, NameServer, PublicZone, QueryContext, Question
 use crate::client::{DnsClient, Transport};
 use crate::counters::{Counters, Outcome};
 use crate::request::{ClientRequest, InvalidRequest};
+use crate::resolved_names::ResolvedNames;
 use crate::steering::{Origin, Steering};
 use crate::trace::QuerySpan;
 use crate::upstream::{Forwarder, Reply};
@@ -91,6 +92,8 @@ struct Inner {
     counters: Counters,
     steering: Steering,
     sampler: Sampler,
+    /// Set by [`Dns::remember_names`].
+    resolved_names: OnceLock<ResolvedNames>,
 }
 
 impl std::fmt::Debug for Dns {
@@ -119,7 +122,28 @@ impl Dns {
         let counters = Counters::default();
         let steering = Steering::new(config.region);
         let sampler = Sampler::new(config.sampling);
-        Self(Arc::new(Inner { config, reader, proximity, forwarder, waiting, counters, steering, sampler }))
+        Self(Arc::new(Inner {
+            config,
+            reader,
+            proximity,
+            forwarder,
+            waiting,
+            counters,
+            steering,
+            sampler,
+            resolved_names: OnceLock::new(),
+        }))
+    }
+
+    /// From now on, remembers the host names that Machines resolve through the upstream servers.
+    pub fn remember_names(&self) {
+        self.0.resolved_names.get_or_init(ResolvedNames::new);
+    }
+
+    /// The remembered names of an address, in lower case and without the final dot. The one that a Machine has asked for
+    /// last comes first.
+    pub fn names_of(&self, address: IpAddr) -> Arc<[String]> {
+        self.0.resolved_names.get().map(|names| names.of(address)).unwrap_or_default()
     }
 
     /// Replaces the edges with which public clients are answered.
@@ -350,6 +374,12 @@ impl Dns {
         let begun = clock::now();
         let reply = forwarder.ask(query.name().clone(), query.query_type(), is_own).await;
         self.0.counters.forwarded.add(clock::now() - begun);
+        if let Some(names) = self.0.resolved_names.get()
+            && matches!(client, DnsClient::Member(member) if !member.is_peer())
+        {
+            names.add(&reply.answers);
+        }
+
         let outcome = if reply.code == ResponseCode::ServFail { Outcome::Failed } else { Outcome::Forwarded };
         (reply, outcome)
     }

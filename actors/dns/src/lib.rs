@@ -19,6 +19,7 @@ mod places;
 mod rate_limit;
 mod records;
 mod request;
+mod resolved_names;
 mod response;
 mod socket;
 mod steering;

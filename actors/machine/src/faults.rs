@@ -1,6 +1,6 @@
 //! The faults that `skein chaos` injects into the Machines of this node.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use skein_model::MachineId;
@@ -16,6 +16,15 @@ impl FaultTable {
     /// Replaces the faults of all Machines.
     pub(crate) fn set(&self, faults: BTreeMap<MachineId, MachineFaults>) {
         self.0.send_replace(Arc::new(faults));
+    }
+
+    /// Whether the Machine may not get a process.
+    pub(crate) fn keeps_down(&self, machine: MachineId) -> bool {
+        self.0.borrow().get(&machine).is_some_and(|faults| faults.stays_down)
+    }
+
+    pub(crate) fn kept_down(&self) -> BTreeSet<MachineId> {
+        self.0.borrow().iter().filter(|(_, faults)| faults.stays_down).map(|(id, _)| *id).collect()
     }
 
     pub(crate) fn watch(&self, machine: MachineId) -> FaultWatch {

@@ -97,6 +97,10 @@ impl OutsideNetwork for OutsideConnector {
         self.reader.load().cluster_store.is_proxied_at(self.own, address)
     }
 
+    fn names_of(&self, address: IpAddr) -> Arc<[String]> {
+        self.dns.names_of(address)
+    }
+
     fn relay_node(&self, to: NodeNumber, unreachable: &[NodeNumber]) -> Option<NodeNumber> {
         let seen = PacketProximity { peers: &self.peers, cut: unreachable };
         relay::via(&self.reader.load(), &seen, &self.regions, self.own, to)

@@ -5,6 +5,7 @@
 
 mod calls;
 mod decider;
+mod dependencies;
 mod effects;
 
 use std::collections::BTreeMap;
@@ -24,6 +25,7 @@ use skein_entropy::Entropy;
 use skein_events::now_us;
 use skein_model::MachineId;
 use skein_model::app_faults::{AppEffect, AppFault, Party};
+use skein_model::dependency_use::DependencyUse;
 use skein_model::event::{Dependency, Period};
 use skein_model::sixpn::{self, FlowAddresses, PrivateAddress};
 use tokio::sync::Notify;
@@ -31,6 +33,7 @@ use tokio::sync::Notify;
 use self::calls::Calls;
 pub(crate) use self::decider::Direction;
 use self::decider::{Decider, Decision, Passage, PendingReset};
+use self::dependencies::Dependencies;
 use self::effects::Effect;
 use crate::delivery::Delivery;
 use crate::outcome::Outcome;
@@ -48,7 +51,7 @@ const PROMPTS: u32 = 30;
 const PROMPT_INTERVAL: Duration = Duration::from_millis(25);
 
 pub(crate) struct AppFaults {
-    /// Whether there is a fault between apps, or calls are recorded because of another fault.
+    /// Whether there is a fault between apps, or calls or dependencies are recorded.
     is_active: AtomicBool,
     delivery: Arc<Delivery>,
     outside: Arc<dyn OutsideNetwork>,
@@ -60,6 +63,7 @@ pub(crate) struct AppFaults {
 struct FaultyTraffic {
     decider: Decider,
     calls: Calls,
+    dependencies: Dependencies,
     entropy: Entropy,
     /// The Machine that the proxy has last chosen for a connection. `None` for one that was opened during a fault, until
     /// the proxy has chosen.
@@ -87,6 +91,7 @@ impl AppFaults {
         let traffic = FaultyTraffic {
             decider: Decider::default(),
             calls: Calls::default(),
+            dependencies: Dependencies::default(),
             entropy: Entropy::default(),
             proxied,
             held: BTreeMap::new(),
@@ -111,8 +116,18 @@ impl AppFaults {
     }
 
     fn update_activity(&self, traffic: &FaultyTraffic) {
-        self.is_active
-            .store(!traffic.decider.faults.is_empty() || traffic.calls.is_recording(), Ordering::Relaxed);
+        let is_recording = traffic.calls.is_recording() || traffic.dependencies.is_recording();
+        self.is_active.store(is_recording || !traffic.decider.faults.is_empty(), Ordering::Relaxed);
+    }
+
+    pub(crate) fn record_dependencies(&self, time: Duration) {
+        let mut traffic = self.lock();
+        traffic.dependencies = Dependencies::new(time, clock::monotonic_ms());
+        self.update_activity(&traffic);
+    }
+
+    pub(crate) fn used_dependencies(&self) -> Vec<DependencyUse> {
+        self.lock().dependencies.uses()
     }
 
     pub(crate) fn record_calls_until(&self, until_us: u64) {
@@ -129,6 +144,8 @@ impl AppFaults {
         let now_us = now_us();
         traffic.calls.expire(now_us);
         traffic.calls.observe(passage, self.delivery.here, &traffic.decider.faults, now_us);
+        traffic.dependencies.expire(clock::monotonic_ms());
+        traffic.dependencies.observe(passage);
         self.update_activity(traffic);
     }
 
@@ -206,6 +223,11 @@ impl AppFaults {
         let Some(machine) = sixpn::private_address(connection.from.ip()) else { return };
         let mut traffic = self.lock();
         let before = traffic.proxied.put((machine, connection.from.port(), connection.to), Some(target));
+        if traffic.dependencies.is_recording()
+            && let Some((own, other)) = self.parties(&mut traffic, machine, connection)
+        {
+            traffic.dependencies.add(&own, &other, connection.to, true);
+        }
         if before == Some(None)
             && let Some((own, other)) = self.parties(&mut traffic, machine, connection)
             && let Some(fault) = traffic.decider.find(AppEffect::Refuse, &own, &other)
@@ -231,8 +253,9 @@ impl AppFaults {
         let here = self.delivery.here;
         let target =
             traffic.proxied.get(&(machine, connection.from.port(), connection.to)).copied().flatten();
-        let own = Party::at(&cluster_view, here, machine.address().into(), None)?;
-        Some((own, Party::at(&cluster_view, here, connection.to.ip(), target)?))
+        let names_of = |address| self.outside.names_of(address);
+        let own = Party::at(&cluster_view, here, machine.address().into(), None, names_of)?;
+        Some((own, Party::at(&cluster_view, here, connection.to.ip(), target, names_of)?))
     }
 
     fn passage(

@@ -59,6 +59,9 @@ pub trait OutsideNetwork: Send + Sync {
     /// Whether the proxy serves an address: a Flycast address, or a public one of an app.
     fn is_proxied(&self, address: IpAddr) -> bool;
 
+    /// The host names that Machines of this node have resolved to an address, the latest first.
+    fn names_of(&self, address: IpAddr) -> Arc<[String]>;
+
     /// The node that can forward packets to `to`; `None` if there is none. `unreachable` lists the nodes that
     /// this node cannot reach directly, including `to`.
     fn relay_node(&self, to: NodeNumber, unreachable: &[NodeNumber]) -> Option<NodeNumber>;

@@ -14,6 +14,7 @@ use skein_clock as clock;
 use skein_cluster::interface::{Interface, TcpFrame};
 use skein_cluster::metrics::Families;
 use skein_model::app_faults::AppFault;
+use skein_model::dependency_use::DependencyUse;
 use skein_model::event::{Dependency, Period};
 use skein_model::policy::{Direction, RuleRef, Transport};
 use skein_model::sixpn::{FlowAddresses, PrivateAddress};
@@ -195,6 +196,16 @@ impl PacketRouter {
     /// What [`Self::record_calls_until`] has recorded of a Machine.
     pub fn calls_of(&self, machine: MachineId) -> BTreeMap<Dependency, Vec<Period>> {
         self.0.faults.calls_of(machine)
+    }
+
+    /// Forgets which apps, hosts and ports this node's Machines have called, and records them for `time`.
+    pub fn record_dependencies(&self, time: Duration) {
+        self.0.faults.record_dependencies(time);
+    }
+
+    /// What [`Self::record_dependencies`] has recorded.
+    pub fn used_dependencies(&self) -> Vec<DependencyUse> {
+        self.0.faults.used_dependencies()
     }
 
     pub fn has_faults(&self) -> bool {

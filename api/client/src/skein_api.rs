@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::net::{Ipv4Addr, SocketAddr};
+use std::time::Duration;
 
 use http::Method;
 use hyper::body::Incoming;
@@ -18,6 +19,7 @@ use skein_api_types::{
     StatusJson, TokenJson,
 };
 use skein_model::app_faults::AppFault;
+use skein_model::dependency_use::{DependencyUse, RecordDependencies};
 use skein_model::event::FaultUpdate;
 use skein_model::node_faults::NodeFaults;
 use skein_model::policy::explain::ConnectionExplanation;
@@ -281,6 +283,18 @@ impl Client {
     /// Replaces the faults between apps at the answering node.
     pub fn set_app_faults(&self, faults: &[AppFault]) -> Call<()> {
         self.send(Method::PUT, "/skein/v1/faults/apps", &json(&faults)).done()
+    }
+
+    /// Makes the answering node forget which dependencies its Machines have used, and record them for `time`. Zero ends
+    /// a recording.
+    pub fn record_dependencies(&self, time: Duration) -> Call<()> {
+        let body = RecordDependencies { for_ms: u64::try_from(time.as_millis()).unwrap_or(u64::MAX) };
+        self.send(Method::PUT, "/skein/v1/faults/dependencies", &json(&body)).done()
+    }
+
+    /// Returns what the answering node has recorded since [`Self::record_dependencies`].
+    pub fn used_dependencies(&self) -> Call<Vec<DependencyUse>> {
+        self.get("/skein/v1/faults/dependencies")
     }
 
     /// Replaces the faults inside the answering node.

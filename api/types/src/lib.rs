@@ -28,7 +28,7 @@ use std::path::PathBuf;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use skein_model::fault::LinkRule;
-use skein_model::id::{AppName, MachineId, NetworkId, NodeName, NodeNumber, OrgSlug};
+use skein_model::id::{AppName, MachineId, NetworkId, NodeName, NodeNumber, OrgSlug, ProcessGroup};
 use skein_model::machine::MachineState;
 use skein_model::region::RegionCode;
 
@@ -228,6 +228,9 @@ pub struct StatusJson {
 pub struct SeenMachineJson {
     pub id: MachineId,
     pub app: Option<AppName>,
+    /// `None` from a node of an earlier version.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub group: Option<ProcessGroup>,
     pub node: NodeNumber,
     pub region: RegionCode,
     pub state: MachineState,

@@ -30,6 +30,17 @@ pub struct KnownMachine {
 }
 
 impl KnownMachine {
+    /// Whether `name` is the Machine's id, its app, or its app and process group.
+    fn has_name(&self, name: &str) -> bool {
+        let MachineIdentity { app, group, id, .. } = &self.identity;
+        match place::split_group(name) {
+            (name, None) => app.as_str() == name || id.to_string() == name,
+            (name, Some(wanted)) => {
+                app.as_str() == name && group.as_ref().is_some_and(|group| group.as_str() == wanted)
+            }
+        }
+    }
+
     fn is_within(&self, place: &str) -> bool {
         let MachineIdentity { region, id, .. } = self.identity;
         place::words(place)
@@ -46,6 +57,7 @@ impl Inventory {
             Some(KnownMachine {
                 identity: MachineIdentity {
                     app: seen.app?,
+                    group: seen.group,
                     region: seen.region,
                     node: seen.node,
                     id: seen.id,
@@ -68,7 +80,7 @@ impl Inventory {
         self.machines.iter().map(|machine| machine.identity.app.as_str()).collect()
     }
 
-    /// Returns at least one Machine. `names` has apps and ids of Machines, and `within` narrows them.
+    /// Returns at least one Machine. `names` has apps, process groups and ids of Machines, and `within` narrows them.
     pub fn machines(
         &self,
         names: &str,
@@ -76,21 +88,17 @@ impl Inventory {
         rng: &mut impl Random,
     ) -> Result<Vec<&KnownMachine>, ChaosError> {
         let is_any = names == RANDOM && !self.apps().contains(RANDOM);
-        let has_name = |machine: &KnownMachine, name: &str| {
-            is_any || machine.identity.app.as_str() == name || machine.identity.id.to_string() == name
-        };
+        let has_name = |machine: &KnownMachine, name: &str| is_any || machine.has_name(name);
         let is_unknown = |name: &&str| !self.machines.iter().any(|machine| has_name(machine, name));
         if let Some(name) = place::words(names).find(is_unknown) {
-            return Err(ChaosError::no_target(
-                format_args!("there is no Machine or app {name:?}"),
-                self.apps(),
-                "apps with Machines",
-            ));
+            return Err(self.unknown_name(name));
         }
         let named =
             || self.machines.iter().filter(|machine| place::words(names).any(|name| has_name(machine, name)));
         let within = within.unwrap_or(ALL);
-        let there: Vec<&KnownMachine> = named().filter(|machine| machine.is_within(within)).collect();
+        let numbered = self.numbered(names, within)?;
+        let there: Vec<&KnownMachine> =
+            named().filter(|machine| machine.is_within(within) || numbered.contains(machine)).collect();
         if there.is_empty() {
             let regions: BTreeSet<&str> = named().map(|machine| machine.identity.region.as_str()).collect();
             return Err(ChaosError::no_target(
@@ -106,13 +114,50 @@ impl Inventory {
         Ok(there)
     }
 
-    /// Translates one side of a fault between apps. A random Machine in `place` is replaced by the chosen one.
+    /// The Machines that the numbers in `within` select from each of `names`.
+    fn numbered(&self, names: &str, within: &str) -> Result<Vec<&KnownMachine>, ChaosError> {
+        let mut numbered = Vec::new();
+        for number in place::words(within).filter_map(place::ordinal) {
+            for name in place::words(names) {
+                let named = || self.machines.iter().filter(|machine| machine.has_name(name));
+                numbered.push(named().nth(number.get() - 1).ok_or_else(|| {
+                    let last = named().count();
+                    ChaosError::NoTarget(format!(
+                        "{name} has no Machine {number}; its last one is {name}@{last}"
+                    ))
+                })?);
+            }
+        }
+        Ok(numbered)
+    }
+
+    /// The error for an app, a process group or an id that no Machine has.
+    fn unknown_name(&self, name: &str) -> ChaosError {
+        let (app, group) = place::split_group(name);
+        let (Some(group), true) = (group, self.apps().contains(app)) else {
+            return ChaosError::no_target(
+                format_args!("there is no Machine or app {app:?}"),
+                self.apps(),
+                "apps with Machines",
+            );
+        };
+        let machines = self.machines.iter().filter(|machine| machine.has_name(app));
+        let groups: BTreeSet<&str> =
+            machines.filter_map(|machine| Some(machine.identity.group.as_ref()?.as_str())).collect();
+        ChaosError::no_target(
+            format_args!("{app} has no Machine in a process group {group:?}"),
+            groups,
+            "its groups",
+        )
+    }
+
+    /// Translates one side of a fault between apps. A random or numbered Machine in `place` is replaced by its id.
     pub(crate) fn side(&self, place: &mut Place, rng: &mut impl Random) -> Result<Vec<Selector>, ChaosError> {
         let mut words = Vec::new();
         for word in place.words() {
             words.push(match place::split_narrowing(word) {
-                (app, Some(RANDOM)) => {
-                    format!("{app}@{}", self.machines(app, Some(RANDOM), rng)?[0].identity.id)
+                (app, Some(within)) if place::leaves_choice(within) => {
+                    format!("{app}@{}", self.machines(app, Some(within), rng)?[0].identity.id)
                 }
                 _ => word.to_owned(),
             });

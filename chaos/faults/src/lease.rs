@@ -375,6 +375,7 @@ mod tests {
             seen_ms: 0,
             configured: true,
             external: false,
+            group: None,
             network: None,
         };
         let started = machine(MachineState::Started, false);

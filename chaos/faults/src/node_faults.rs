@@ -48,7 +48,7 @@ mod tests {
 
         let iad = node_faults(faults(), &name("iad-1"));
         assert_eq!((iad.clock_ahead_ms, iad.disk.delay_ms, iad.dns.dead), (4_000, 1_000, false));
-        let expected = MachineFaults { stopped: 0.5, checks_fail: true };
+        let expected = MachineFaults { stopped: 0.5, checks_fail: true, stays_down: false };
         assert_eq!(iad.machines, [(machine(1), expected)].into());
         let lhr = node_faults(faults(), &name("lhr-1"));
         assert_eq!((lhr.clock_ahead_ms, lhr.dns.dead, lhr.expired_certificates.len()), (0, true, 1));

@@ -2,6 +2,7 @@
 
 use std::convert::Infallible;
 use std::fmt;
+use std::num::NonZeroUsize;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
@@ -42,6 +43,22 @@ pub fn words(list: &str) -> impl Iterator<Item = &str> {
 /// Splits `db@lhr` into the app and what narrows it.
 pub fn split_narrowing(word: &str) -> (&str, Option<&str>) {
     word.split_once('@').map_or((word, None), |(app, within)| (app, Some(within)))
+}
+
+/// Splits `db/primary` into the app and its process group.
+pub fn split_group(name: &str) -> (&str, Option<&str>) {
+    name.split_once('/').map_or((name, None), |(app, group)| (app, Some(group)))
+}
+
+/// Reads the number in `db@2`. It is short, because the id of a Machine can also consist of digits.
+pub fn ordinal(word: &str) -> Option<NonZeroUsize> {
+    let is_number = word.len() <= 4 && word.bytes().all(|byte| byte.is_ascii_digit());
+    if is_number { word.parse().ok() } else { None }
+}
+
+/// Whether what narrows an app stands for Machines that are chosen at the injection.
+pub(crate) fn leaves_choice(within: &str) -> bool {
+    words(within).any(|word| word == RANDOM || ordinal(word).is_some())
 }
 
 /// Whether `word` is the name or the region of a node.

@@ -65,6 +65,7 @@ fn healthy_cluster(at_ms: u64) -> Observation {
         seen_ms: 1,
         configured: true,
         external: false,
+        group: None,
         network: None,
     };
     let machines: Vec<SeenMachineJson> = peers.iter().map(machine).collect();

@@ -176,7 +176,10 @@ impl<'a> Names<'a> {
         let of_apps =
             place::words(apps).filter(|word| !is_machine(word)).find_map(|word| self.app_problem(word));
         let is_known = |word: &str| {
-            word == ALL || is_machine(word) || self.nodes.iter().any(|node| place::names_node(word, node))
+            word == ALL
+                || is_machine(word)
+                || place::ordinal(word).is_some()
+                || self.nodes.iter().any(|node| place::names_node(word, node))
         };
         let unknown = place::words(within.unwrap_or_default()).find(|word| !is_known(word));
         of_apps.or(unknown.map(|word| UnknownPlace::new(word, self.nodes).to_string()))

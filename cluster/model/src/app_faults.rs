@@ -4,6 +4,7 @@
 //! to Machines that are created while it lasts.
 
 use std::net::{IpAddr, Ipv4Addr};
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
@@ -11,8 +12,10 @@ use crate::cluster_view::{ClusterView, MachineView};
 use crate::fault::LinkRule;
 use crate::machine::EXTERNAL_KEY;
 use crate::sixpn::{self, PrivateAddress};
-use crate::{AppName, MachineId, NodeNumber, RegionCode};
+use crate::{AppName, MachineId, NodeNumber, ProcessGroup, RegionCode};
 
+/// The top-level domains in which the apps of a testbed have their names.
+pub const CLUSTER_DOMAINS: [&str; 3] = ["internal", "flycast", "localhost"];
 /// The longest delay of a packet, in microseconds: an hour.
 const MAX_DELAY_US: u64 = 3_600_000_000;
 
@@ -68,6 +71,8 @@ pub struct MachineFilter {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MachineIdentity {
     pub app: AppName,
+    /// `None` if a node of an earlier version has listed the Machine.
+    pub group: Option<ProcessGroup>,
     pub region: RegionCode,
     pub node: NodeNumber,
     pub id: MachineId,
@@ -81,7 +86,28 @@ pub enum Party {
     Machine(MachineIdentity),
     /// The proxy, on behalf of one of these Machines.
     Proxy(Vec<MachineIdentity>),
-    Outside,
+    Outside(OutsideHost),
+}
+
+/// A host outside the cluster.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct OutsideHost {
+    pub address: IpAddr,
+    /// The names that Machines have resolved to the address, the latest first.
+    pub names: Arc<[String]>,
+}
+
+/// Whether a fault can select a host by this name, which is in lower case and has no final dot.
+pub fn is_outside_name(name: &str) -> bool {
+    let Some((_, top_level)) = name.rsplit_once('.') else { return false };
+    let is_label = |label: &str| {
+        (1..=63).contains(&label.len())
+            && label.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-' | b'_'))
+    };
+    name.len() <= 253
+        && name.split('.').all(is_label)
+        && !top_level.bytes().all(|byte| byte.is_ascii_digit())
+        && !CLUSTER_DOMAINS.contains(&top_level)
 }
 
 impl MachineFilter {
@@ -105,6 +131,7 @@ impl MachineIdentity {
     fn of(cluster_view: &ClusterView, machine: &MachineView) -> Option<Self> {
         Some(Self {
             app: cluster_view.cluster_store.app(machine.record.app)?.name.clone(),
+            group: Some(machine.record.group.clone()),
             region: machine.region,
             node: machine.node,
             id: machine.record.id,
@@ -124,6 +151,7 @@ impl Party {
         here: NodeNumber,
         ip: IpAddr,
         proxied_to: Option<MachineId>,
+        names_of: impl FnOnce(IpAddr) -> Arc<[String]>,
     ) -> Option<Self> {
         let identity = |machine: &MachineView| MachineIdentity::of(cluster_view, machine);
         if cluster_view.cluster_store.is_proxied_at(here, ip) {
@@ -136,7 +164,7 @@ impl Party {
         }
         let Some(PrivateAddress { node, number, .. }) = sixpn::private_address(ip) else {
             let is_group = ip.is_multicast() || ip == Ipv4Addr::BROADCAST;
-            return (!is_group).then_some(Self::Outside);
+            return (!is_group).then(|| Self::Outside(OutsideHost { address: ip, names: names_of(ip) }));
         };
         let mut machines = cluster_view.nodes.get(&node)?.machines.values();
         let machine =
@@ -150,7 +178,7 @@ impl Party {
         match self {
             Self::Machine(machine) => includes(machine),
             Self::Proxy(machines) => !machines.is_empty() && machines.iter().all(includes),
-            Self::Outside => side.contains(&Selector::Outside),
+            Self::Outside(_) => side.contains(&Selector::Outside),
         }
     }
 }
@@ -200,6 +228,7 @@ mod tests {
     fn identity(app: &str, region: &str, id: u64) -> MachineIdentity {
         MachineIdentity {
             app: app.parse().unwrap(),
+            group: Some(ProcessGroup::default_group()),
             region: region.parse().unwrap(),
             node: NodeNumber(1),
             id: MachineId::from_bits(id),
@@ -209,6 +238,11 @@ mod tests {
 
     fn machine(app: &str, region: &str, id: u64) -> Party {
         Party::Machine(identity(app, region, id))
+    }
+
+    fn host(address: &str, names: &[&str]) -> Party {
+        let names = names.iter().map(ToString::to_string).collect();
+        Party::Outside(OutsideHost { address: address.parse().unwrap(), names })
     }
 
     fn side(app: &str, region: Option<&str>) -> Selector {
@@ -233,8 +267,10 @@ mod tests {
 
     #[test]
     fn multicast_and_broadcast_are_no_hosts_outside() {
-        let at = |ip: &str| Party::at(&ClusterView::default(), NodeNumber(1), ip.parse().unwrap(), None);
-        assert_eq!(at("192.0.2.1"), Some(Party::Outside));
+        let at = |ip: &str| {
+            Party::at(&ClusterView::default(), NodeNumber(1), ip.parse().unwrap(), None, |_| Arc::default())
+        };
+        assert_eq!(at("192.0.2.1"), Some(host("192.0.2.1", &[])));
         assert_eq!(["ff02::16", "224.0.0.251", "255.255.255.255"].map(at), [None, None, None]);
     }
 
@@ -244,7 +280,7 @@ mod tests {
         let database = machine("db", "iad", 1);
         assert!(fault.affects(&machine("web", "iad", 2), &database));
         assert!(!fault.affects(&machine("db", "lhr", 3), &database));
-        assert!(!fault.affects(&database, &Party::Outside));
+        assert!(!fault.affects(&database, &host("192.0.2.1", &[])));
     }
 
     #[test]

@@ -15,6 +15,7 @@ pub mod cluster_view;
 pub mod code;
 pub mod codec;
 pub mod collector;
+pub mod dependency_use;
 pub mod disk;
 pub mod domain;
 pub mod edge_tracker;

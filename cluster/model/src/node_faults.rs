@@ -70,6 +70,9 @@ pub struct MachineFaults {
     /// The share of the time during which the Machine's processes are stopped, from 0 to 1.
     pub stopped: f64,
     pub checks_fail: bool,
+    /// Whether the Machine's processes are killed, and no new ones start.
+    #[serde(skip_serializing_if = "is_default")]
+    pub stays_down: bool,
 }
 
 impl NodeFaults {
@@ -116,6 +119,8 @@ mod tests {
             members,
             ["clock_ahead_ms", "disk", "dns", "expired_certificates", "machines", "unreadable_gossip"]
         );
+        let machine = serde_json::to_string(&MachineFaults::default()).unwrap();
+        assert_eq!(machine, r#"{"stopped":0.0,"checks_fail":false}"#);
     }
 
     #[test]

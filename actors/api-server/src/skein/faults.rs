@@ -1,12 +1,14 @@
 //! The faults that `skein chaos` injects into this node and its links.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use axum::extract::State;
 use axum::response::Response;
 use skein_api_types::actors::CrashActorJson;
 use skein_api_types::{LinkJson, LinksJson};
 use skein_model::app_faults::AppFault;
+use skein_model::dependency_use::RecordDependencies;
 use skein_model::event::FaultUpdate;
 use skein_model::node_faults::NodeFaults;
 use skein_node::actor_tree::CrashError;
@@ -87,6 +89,21 @@ pub(super) async fn set_app_faults(
     let applied = state.node().packet_router.set_faults(faults).await;
     applied.map_err(|error| ApiError::unavailable(format!("list the connections of a Machine: {error}")))?;
     Ok(crate::body::ok_true())
+}
+
+/// Forgets which dependencies this node's Machines have used, and records them anew.
+pub(super) async fn record_dependencies(
+    State(state): State<ApiState>,
+    JsonBody(RecordDependencies { for_ms }): JsonBody<RecordDependencies>,
+) -> Result<Response, ApiError> {
+    check_allowed(&state)?;
+    state.node().packet_router.record_dependencies(Duration::from_millis(for_ms));
+    Ok(crate::body::ok_true())
+}
+
+pub(super) async fn used_dependencies(State(state): State<ApiState>) -> Result<Response, ApiError> {
+    check_allowed(&state)?;
+    Ok(ok(&state.node().packet_router.used_dependencies()))
 }
 
 /// Tells this node about the faults of its testbed, so that it links their effects to them.

@@ -107,6 +107,8 @@ pub(super) fn routes() -> Vec<Route> {
         get("/skein/v1/faults", Operator, faults::faults).repairs(),
         put("/skein/v1/faults", Operator, faults::set_faults).repairs(),
         put("/skein/v1/faults/apps", Operator, faults::set_app_faults).repairs(),
+        get("/skein/v1/faults/dependencies", Operator, faults::used_dependencies).repairs(),
+        put("/skein/v1/faults/dependencies", Operator, faults::record_dependencies).repairs(),
         put("/skein/v1/faults/events", Operator, faults::learn_of_faults).repairs(),
         post("/skein/v1/faults/crash_actor", Operator, faults::crash_actor).repairs(),
     ]

@@ -173,6 +173,7 @@ pub(super) async fn machines(
             is_visible.then(|| SeenMachineJson {
                 id: machine.record.id,
                 app: app.map(|app| app.name.clone()),
+                group: Some(machine.record.group.clone()),
                 node: machine.node,
                 region: machine.region,
                 state: machine.record.state,

@@ -51,9 +51,7 @@ impl LiveMachine {
         }
         for order in orders {
             match order {
-                Effect::Launch { run } if self.entry.is_held.load(Ordering::SeqCst) => {
-                    self.held_run = Some(run)
-                }
+                Effect::Launch { run } if self.is_held() => self.held_run = Some(run),
                 Effect::Signal { run, .. } | Effect::Kill { run }
                     if self.held_run == Some(run) && self.lifecycle.is_stopping() =>
                 {
@@ -90,6 +88,11 @@ impl LiveMachine {
                 Effect::Changed(_) => {}
             }
         }
+    }
+
+    /// Whether a start has to wait for [`Message::HoldLifted`].
+    fn is_held(&self) -> bool {
+        self.entry.is_held.load(Ordering::SeqCst) || self.shared.faults.keeps_down(self.stored.id)
     }
 
     pub(super) fn start_held_run(&mut self, myself: &ActorRef<Message>) {

@@ -331,7 +331,7 @@ mod tests {
         ));
         assert_eq!(reports.recv().await.unwrap().0, Status::Passing);
         let began = Instant::now();
-        table.set([(machine, MachineFaults { checks_fail: true, stopped: 0.0 })].into());
+        table.set([(machine, MachineFaults { checks_fail: true, ..MachineFaults::default() })].into());
         let (status, output) = reports.recv().await.unwrap();
         assert!(status == Status::Critical && output.contains("skein chaos"), "{output}");
         table.set(BTreeMap::new());

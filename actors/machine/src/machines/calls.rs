@@ -129,7 +129,14 @@ impl Machines {
     /// Replaces the injected faults of all Machines. Those of unknown Machines apply once there is such a
     /// Machine.
     pub fn set_faults(&self, faults: BTreeMap<MachineId, MachineFaults>) {
+        let were_down = self.shared.faults.kept_down();
         self.shared.faults.set(faults);
+        let are_down = self.shared.faults.kept_down();
+
+        // The kill follows the new faults, so the restart after it is held.
+        for id in are_down.symmetric_difference(&were_down) {
+            self.inform(*id, if are_down.contains(id) { Message::Kill } else { Message::HoldLifted });
+        }
     }
 
     /// Adds an event of the node to a Machine. A Machine that does not exist any more gets none.

@@ -68,7 +68,8 @@ mod tests {
     async fn processes_are_stopped_for_the_given_share_of_the_time() {
         let table = FaultTable::default();
         let machine = MachineId::from_bits(1);
-        let set = |stopped| table.set([(machine, MachineFaults { stopped, checks_fail: false })].into());
+        let set =
+            |stopped| table.set([(machine, MachineFaults { stopped, ..MachineFaults::default() })].into());
         let mut freezer = Freezer::new(table.watch(machine));
         let hour = Duration::from_secs(3600);
         let gets_no_order =

@@ -26,7 +26,7 @@ pub(crate) enum Message {
     EndPause(u64),
     /// The node shuts down. It is answered once no process is left.
     Close(RpcReplyPort<()>),
-    /// All processes are killed: the time for the shutdown is over, or they fill the disk.
+    /// All processes are killed: the time for the shutdown is over, they fill the disk, or a fault keeps them down.
     Kill,
     /// A start that has waited goes on.
     HoldLifted,

@@ -235,7 +235,8 @@ async fn injected_fault_stops_all_processes_of_a_started_machine_until_it_is_rem
         let running: Vec<_> = before.iter().filter(|(pid, _)| !is_stopped(pid)).collect();
         if running.is_empty() { Ok(()) } else { Err(format!("{running:?}")) }
     };
-    node.machines.set_faults([(machine.id, MachineFaults { stopped: 1.0, checks_fail: false })].into());
+    node.machines
+        .set_faults([(machine.id, MachineFaults { stopped: 1.0, ..MachineFaults::default() })].into());
     crate::common::eventually(all_stopped).await;
     assert_eq!(node.machines.get(machine.id).unwrap().state, Started);
 

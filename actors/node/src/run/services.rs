@@ -100,6 +100,9 @@ impl Services {
             reader.clone(),
             backhaul.proximity(),
         )?;
+        if config.allow_faults {
+            dns.remember_names();
+        }
         let senders = OwnMachines {
             node: name.clone(),
             region: *region,

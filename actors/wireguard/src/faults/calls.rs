@@ -144,7 +144,7 @@ fn dependency(server: &Party, faults: Vec<u64>) -> Dependency {
     let machines = match server {
         Party::Machine(machine) => std::slice::from_ref(machine),
         Party::Proxy(machines) => machines,
-        Party::Outside => &[],
+        Party::Outside(_) => &[],
     };
     Dependency {
         app: machines.first().map(|machine| machine.app.clone()),
@@ -166,7 +166,12 @@ mod tests {
         let mut calls = Calls::default();
         calls.record_until(7 * SECOND, 0);
         for (second, step) in steps {
-            calls.on_step(connection, dependency(&Party::Outside, Vec::new()), *step, second * SECOND);
+            calls.on_step(
+                connection,
+                dependency(&Party::Proxy(Vec::new()), Vec::new()),
+                *step,
+                second * SECOND,
+            );
         }
         calls.expire(10 * SECOND);
         let periods = calls.of(machine, 10 * SECOND).into_values().flatten();

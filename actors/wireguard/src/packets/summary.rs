@@ -3,14 +3,14 @@
 use std::net::IpAddr;
 
 use skein_model::sixpn::FlowAddresses;
-use smoltcp::wire::{IpProtocol, TcpPacket};
+use smoltcp::wire::{IpProtocol, TcpPacket, UdpPacket};
 
 use super::packet::{parse_v4, parse_v6};
 use super::transport::parse_ip;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Summary {
-    /// The ports are 0 unless it is a TCP segment.
+    /// The ports are 0 unless it is a TCP segment or an unfragmented UDP datagram.
     pub(crate) addresses: FlowAddresses,
     pub(crate) segment: Option<Segment>,
 }
@@ -30,7 +30,15 @@ pub(crate) enum Segment {
 
 impl Summary {
     pub(crate) fn of(bytes: &[u8]) -> Option<Self> {
-        if let Some((from, to, IpProtocol::Tcp, payload)) = parse_ip(bytes) {
+        let parsed = parse_ip(bytes);
+        if let Some((from, to, IpProtocol::Udp, payload)) = parsed
+            && let Ok(packet) = UdpPacket::new_checked(payload)
+        {
+            let addresses =
+                FlowAddresses { from: (from, packet.src_port()).into(), to: (to, packet.dst_port()).into() };
+            return Some(Self { addresses, segment: None });
+        }
+        if let Some((from, to, IpProtocol::Tcp, payload)) = parsed {
             let packet = TcpPacket::new_checked(payload).ok()?;
             let segment = match (packet.syn(), packet.ack()) {
                 _ if packet.rst() => Segment::Resets,

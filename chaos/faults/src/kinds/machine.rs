@@ -9,7 +9,7 @@ use skein_model::app_faults::{AppEffect, AppFault, MachineFilter, Selector};
 use skein_model::isolation::Isolation;
 use skein_model::node_faults::NodeFaults;
 use skein_model::random::Seed;
-use skein_model::{MachineId, NodeName};
+use skein_model::{MachineId, NodeName, ProcessGroup};
 use skein_testbed::Testbed;
 
 use super::link::LinkFault;
@@ -42,9 +42,9 @@ pub(crate) const CARDS: &[Card] = &[
 /// A fault of some Machines.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Machine {
-    /// Ids of Machines or names of apps, with commas, or `random`.
+    /// Ids of Machines or names of apps, such as `db` or `db/primary`, with commas, or `random`.
     pub machine: String,
-    /// A region, a node, the id of a Machine or `random`, to select only some Machines of the app.
+    /// A region, a node, the id of a Machine, its number or `random`, to select only some Machines of the app.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub place: Option<String>,
     #[serde(flatten)]
@@ -57,6 +57,8 @@ pub struct Machine {
 pub enum MachineFault {
     /// The first process is killed (SIGKILL). The restart policy of the Machine decides what follows.
     Crash,
+    /// A crash after which no process starts until it is healed.
+    StayDown,
     /// All processes are stopped (SIGSTOP). Healing continues them (SIGCONT).
     Hang,
     /// All processes are stopped for a share of the time.
@@ -89,7 +91,7 @@ impl fmt::Display for Machine {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { machine, place, effect } = self;
         let name = match effect {
-            MachineFault::Crash => "crash",
+            MachineFault::Crash | MachineFault::StayDown => "crash",
             MachineFault::Hang => "hang",
             MachineFault::Slow { .. } => "slow",
             MachineFault::FailChecks => "fail-checks",
@@ -108,12 +110,20 @@ impl Family for Machine {
         match self.effect {
             MachineFault::Slow { share } => (!(share > 0.0 && share < 1.0))
                 .then_some("a slow Machine is stopped for more than 0% and less than 100% of the time"),
-            MachineFault::Crash | MachineFault::Hang | MachineFault::FailChecks => None,
+            MachineFault::Crash | MachineFault::StayDown | MachineFault::Hang | MachineFault::FailChecks => {
+                None
+            }
         }
     }
 
     fn is_momentary(&self) -> bool {
         self.effect == MachineFault::Crash
+    }
+
+    fn make_lasting(&mut self) {
+        if self.effect == MachineFault::Crash {
+            self.effect = MachineFault::StayDown;
+        }
     }
 
     async fn resolve(&mut self, testbed: &Testbed, rng: &mut Seed) -> Result<Resolution, ChaosError> {
@@ -142,12 +152,15 @@ impl Family for Machine {
         {
             *names = chosen.identity.app.to_string();
             *place = Some(chosen.identity.id.to_string());
+        } else if place.as_deref().is_some_and(place::leaves_choice) {
+            let ids: Vec<String> = machines.iter().map(|machine| machine.identity.id.to_string()).collect();
+            *place = Some(ids.join(","));
         }
 
         let has_packets = testbed.isolation() == Isolation::Netns;
         let app_faults = if has_packets { in_private_network(&machines, effect) } else { Vec::new() };
-        let needs_process =
-            matches!(effect, MachineFault::Slow { .. }) || (effect == MachineFault::Hang && !has_packets);
+        let needs_process = matches!(effect, MachineFault::Slow { .. } | MachineFault::StayDown)
+            || (effect == MachineFault::Hang && !has_packets);
         let warning = if needs_process && machines.iter().all(|machine| machine.identity.is_external) {
             Some(format!("{names} is external, and has no process that Skein could stop"))
         } else if machines.iter().all(|machine| !machine.is_started) {
@@ -172,6 +185,7 @@ impl Family for Machine {
             let machine = faults.machines.entry(target.machine).or_default();
             match self.effect {
                 MachineFault::Crash => {}
+                MachineFault::StayDown => machine.stays_down = true,
                 MachineFault::Hang => machine.stopped = 1.0,
                 MachineFault::Slow { share } => machine.stopped = machine.stopped.max(share),
                 MachineFault::FailChecks => machine.checks_fail = true,
@@ -185,8 +199,11 @@ impl Family for Machine {
         let old = before.machines();
         let is_selected = |seen: &SeenMachineJson| {
             let id = seen.id.to_string();
-            let is_named = place::words(&self.machine)
-                .any(|name| name == id || seen.app.as_ref().is_some_and(|app| app.as_str() == name));
+            let is_named = place::words(&self.machine).map(place::split_group).any(|(name, group)| {
+                let is_of_app = seen.app.as_ref().is_some_and(|app| app.as_str() == name);
+                let is_of_group = group.is_none() || group == seen.group.as_ref().map(ProcessGroup::as_str);
+                name == id || (is_of_app && is_of_group)
+            });
             let names = now.nodes.values().flatten().flat_map(|report| &report.peers);
             let node = names.into_iter().find(|peer| peer.number == seen.node).map(|peer| peer.name.as_str());
             let is_there =
