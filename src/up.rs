@@ -29,7 +29,7 @@ use self::apps::App;
 use self::args::ClusterArgs;
 pub(crate) use self::args::directory;
 use self::daemon::{Daemon, Order, Started};
-pub(crate) use self::embedded::{EmbeddedCluster, EmbeddedOptions, prepare_process};
+pub(crate) use self::embedded::{EmbeddedCluster, EmbeddedOptions, StoppedCluster, prepare_process};
 use self::report::Reporter;
 pub(crate) use self::run::{RunArgs, environment, run_command};
 use super::chaos::run::Interpreter;

@@ -108,9 +108,19 @@ impl EmbeddedCluster {
         demo::deploy(&self.describe(), deploy).await
     }
 
-    /// Ends all processes in order, and removes the directory.
-    pub(crate) async fn down(self) -> anyhow::Result<()> {
+    /// Ends all processes in order.
+    pub(crate) async fn stop(self) -> anyhow::Result<StoppedCluster> {
         drop(self.faults);
-        Ok(self.testbed.down().await?)
+        self.testbed.end_processes().await?;
+        Ok(StoppedCluster(self.testbed))
+    }
+}
+
+/// A testbed of which only the files are left.
+pub(crate) struct StoppedCluster(Testbed);
+
+impl StoppedCluster {
+    pub(crate) fn remove(self) -> anyhow::Result<()> {
+        Ok(self.0.release_directory()?)
     }
 }

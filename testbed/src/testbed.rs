@@ -557,6 +557,15 @@ impl Testbed {
     /// # Errors
     /// If a process cannot be ended or the directory cannot be removed.
     pub async fn down(&self) -> Result<(), TestbedError> {
+        self.end_processes().await?;
+        self.release_directory()
+    }
+
+    /// The first half of [`Self::down`].
+    ///
+    /// # Errors
+    /// If a process cannot be ended.
+    pub async fn end_processes(&self) -> Result<(), TestbedError> {
         self.request_shutdown();
         let mut terminations = JoinSet::new();
         for node in self.members() {
@@ -569,6 +578,14 @@ impl Testbed {
         crate::process::wait_for_orphans(Instant::now() + Duration::from_secs(10)).await;
         self.0.starter.processes.close();
         self.0.collector.stop().await;
+        Ok(())
+    }
+
+    /// The second half of [`Self::down`].
+    ///
+    /// # Errors
+    /// If the directory cannot be removed.
+    pub fn release_directory(&self) -> Result<(), TestbedError> {
         let lock = self.0.lock.lock().unwrap_or_else(PoisonError::into_inner).take();
         let Some(lock) = lock else { return Ok(()) };
         let path = self.0.dir.path().display().to_string();
