@@ -6,7 +6,8 @@ use crate::record::{Finding, NO_ANSWER_IN_TIME, RunRecord, STEP_TIMED_OUT};
 const TIME_LIMITS: [&str; 5] =
     ["agree_within", "answered_within", "lost_nodes", "max_staleness", "recovered_within"];
 /// The keys of the expectations that a request breaks if its client gives up.
-const FAILURE_LIMITS: [&str; 5] = ["answered", "error_codes", "failed_percent", "failed_requests", "statuses"];
+const FAILURE_LIMITS: [&str; 5] =
+    ["answered", "error_codes", "failed_percent", "failed_requests", "statuses"];
 
 pub(super) fn is_about_time(finding: &Finding, record: &RunRecord) -> bool {
     let (subject, rest) = finding.id.split_once('.').unwrap_or(("", &finding.id));
@@ -44,7 +45,9 @@ mod tests {
     #[test]
     fn limits_of_time_are_about_time_and_rules_about_data_are_not() {
         let record = RunRecord::empty();
-        for id in ["agree_within", "requests.p99.9", "load.a.b.recovered_within", "workload.set.max_staleness"] {
+        for id in
+            ["agree_within", "requests.p99.9", "load.a.b.recovered_within", "workload.set.max_staleness"]
+        {
             assert!(is_timed(id, "", &record), "{id}");
         }
         for id in ["workload.set.no_lost_writes", "load.1.served_from", "count.log.max_staleness"] {
@@ -56,7 +59,8 @@ mod tests {
     fn failed_request_or_command_is_about_time_only_after_a_timeout() {
         let with = |problem: String, error: &str| {
             let mut record = RunRecord::empty();
-            let kind = FailureKind { problem, code: None, count: 1, first_ms: 0, last_ms: 0, examples: vec![] };
+            let kind =
+                FailureKind { problem, code: None, count: 1, first_ms: 0, last_ms: 0, examples: vec![] };
             record.traffic.failures.push(kind);
             record.steps.push(StepRecord { error: Some(error.to_owned()), ..StepRecord::default() });
             [is_timed("requests.failed_requests", "", &record), is_timed("step.check.a", error, &record)]
