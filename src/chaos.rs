@@ -25,7 +25,7 @@ pub(crate) struct ChaosArgs {
 enum ChaosCommand {
     /// Runs scenarios: faults under load, with a verdict
     Run(run::RunArgs),
-    /// Tries random faults until the app fails, and writes the smallest scenario that shows it
+    /// Tries the faults that matter and then random ones until the app fails, and writes the smallest scenario that shows it
     Explore(run::explore::ExploreArgs),
     /// Injects a fault
     #[command(after_help = "Faults:\n\

@@ -256,6 +256,7 @@ fn main() -> ExitCode {
         Some(socket_keeper::SUBCOMMAND) => return socket_keeper::main(),
         Some(unit_stop::SUBCOMMAND) => return exit_code(stop_machines()),
         Some(chaos::shell::SUBCOMMAND) => return exit_code(chaos::shell::main()),
+        Some(chaos::run::job::SUBCOMMAND) => return exit_code(chaos::run::job::main(steps::INTERPRETER)),
         Some("hello") => return skein_hello::main(),
         Some(skein_machine::session::SUBCOMMAND) => return skein_machine::session::main(),
         Some(skein_testbed::REMOVE_SUBCOMMAND) => return down::remove_nodes(),

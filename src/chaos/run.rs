@@ -7,10 +7,12 @@ mod deploys;
 mod display;
 pub(crate) mod explore;
 mod find;
+pub(crate) mod job;
 mod once;
 mod prepare;
 mod project;
 mod reports;
+mod survey;
 
 use std::path::PathBuf;
 use std::pin::pin;
@@ -47,7 +49,7 @@ pub(crate) struct RunArgs {
     /// The seed of the random numbers, to repeat a run [default: a random one, which is shown]
     #[arg(long, value_name = "N")]
     seed: Option<u64>,
-    /// Writes a page with plots, or JUnit XML if the name ends in .xml; may be repeated
+    /// Writes a page with plots, JUnit XML if the name ends in .xml, or Markdown if it ends in .md; may be repeated
     #[arg(long, value_name = "FILE")]
     report: Vec<PathBuf>,
     #[command(flatten)]

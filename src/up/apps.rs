@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail, ensure};
+use serde::{Deserialize, Serialize};
 use skein_api_types::ClusterJson;
 use skein_model::{AppName, RegionCode};
 use skein_testbed::{ClusterDir, NodeSpec};
@@ -14,7 +15,7 @@ use crate::deploy::Deploy;
 use crate::{config, secrets};
 
 /// An app of the user. It has no `Debug` output, because it contains secrets.
-#[derive(Clone, PartialEq)]
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) struct App {
     pub(crate) name: AppName,
     pub(crate) config: PathBuf,

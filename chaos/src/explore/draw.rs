@@ -1,56 +1,18 @@
 //! Draws schedules of faults that an app should survive: each is healed, none loses a disk, and one node fails at a time.
 
 use std::collections::BTreeSet;
-use std::str::FromStr;
 use std::time::Duration;
 
-use skein_faults::inventory::ALL;
-use skein_faults::place::{self, OUTSIDE};
+use skein_faults::place::OUTSIDE;
 use skein_faults::{Card, Fault, Target, deck};
 use skein_model::random::Seed;
 use skein_model::{AppName, Random as _, RegionCode};
 
-use super::schedule::{LEAD, Schedule};
-use crate::scenario::{Order, Scenario, TimedFault};
+use super::kinds::{FaultKinds, words_of};
+use super::schedule::{self, Disturbance, LEAD, Schedule, Timed};
+use crate::scenario::Scenario;
 
 const FAULTS_PER_RUN: usize = 5;
-/// The least duration of a fault, unless the scenario waits longer for an answer.
-const SHORTEST: Duration = Duration::from_secs(3);
-
-/// The two words by which a card can be asked for: its group and its fault.
-fn words_of(Card { target, form }: Card) -> [&'static str; 2] {
-    let group = match target {
-        Target::Node => "nodes",
-        Target::TwoRegions => "links",
-        Target::TestedApp | Target::OtherApp => "machines",
-        Target::Dependency | Target::Replicas => "dependencies",
-    };
-    [group, form.split(' ').next().unwrap_or(form)]
-}
-
-/// Groups such as `links`, and faults such as `kill`. The default has all.
-#[derive(Debug, Clone, Default)]
-pub struct FaultKinds(BTreeSet<String>);
-
-#[derive(Debug, thiserror::Error)]
-#[error("{word:?} is none of {known}")]
-pub struct UnknownKind {
-    word: String,
-    known: String,
-}
-
-impl FromStr for FaultKinds {
-    type Err = UnknownKind;
-
-    fn from_str(list: &str) -> Result<Self, UnknownKind> {
-        let known: BTreeSet<&str> = deck().into_iter().flat_map(words_of).collect();
-        let words: BTreeSet<String> = place::words(list).map(|word| word.trim().to_lowercase()).collect();
-        match words.iter().find(|word| !known.contains(word.as_str())) {
-            Some(word) => Err(UnknownKind { word: word.clone(), known: Vec::from_iter(known).join(", ") }),
-            None => Ok(Self(words)),
-        }
-    }
-}
 
 /// Draws as from a deck of cards, so that each kind of fault comes once before any comes again.
 pub struct Drawer {
@@ -72,7 +34,7 @@ impl Drawer {
     ) -> Option<Self> {
         let mut cards = Vec::new();
         for card @ Card { target, form } in deck() {
-            let is_wanted = kinds.0.is_empty() || words_of(card).iter().any(|word| kinds.0.contains(*word));
+            let is_wanted = kinds.has(words_of(card));
             let is_possible = !(is_portable && matches!(target, Target::Dependency | Target::Replicas));
             let fault = |words: String| {
                 form.replace('_', &words).parse().expect("invariant: the cards are valid faults")
@@ -82,18 +44,15 @@ impl Drawer {
                 cards.push(faults);
             }
         }
-        // A missing timeout shows only in a fault that lasts longer than an answer may take.
-        let patience = scenario.workloads.iter().filter_map(|workload| workload.expect.answered_within);
-        let shortest = patience.map(|limit| limit + LEAD).fold(SHORTEST, Duration::max);
         (!cards.is_empty()).then(|| Self {
             cards,
             undrawn: Vec::new(),
-            shortest,
+            shortest: schedule::shortest_fault(scenario),
             rng: Seed::new(seed).child("schedules"),
         })
     }
 
-    pub fn draw(&mut self) -> Schedule {
+    pub(super) fn draw(&mut self) -> Schedule {
         let mut schedule = Schedule::default();
         for _ in 0..FAULTS_PER_RUN {
             if self.undrawn.is_empty() {
@@ -101,22 +60,22 @@ impl Drawer {
             }
             let card = &self.cards[self.undrawn.swap_remove(self.rng.below(self.undrawn.len()))];
             let fault = card[self.rng.below(card.len())].clone();
-            let is_new = schedule.0.iter().all(|earlier| earlier.fault != fault);
-            let at = match schedule.0.last() {
-                Some(last)
-                    if is_new && fault.node().or(last.fault.node()).is_none() && self.rng.below(3) == 0 =>
-                {
-                    last.at + LEAD
-                }
-                Some(_) | None => schedule.next_free(),
-            };
+            let is_momentary = fault.is_momentary();
+            let mut timed = Timed { at: schedule.next_free(), lasts: None, what: Disturbance::Fault(fault) };
+
+            let is_new = schedule.0.iter().all(|earlier| earlier.what != timed.what);
+            if let Some(last) = schedule.0.last()
+                && is_new
+                && !timed.is_of_node()
+                && !last.is_of_node()
+                && self.rng.below(3) == 0
+            {
+                timed.at = last.at + LEAD;
+            }
+
             let lasts = self.shortest + Duration::from_secs(self.rng.below(3) as u64);
-            schedule.0.push(TimedFault {
-                at,
-                order: Order::default(),
-                lasts: (!fault.is_momentary()).then_some(lasts),
-                fault,
-            });
+            timed.lasts = (!is_momentary).then_some(lasts);
+            schedule.0.push(timed);
         }
         schedule
     }
@@ -137,13 +96,7 @@ fn targets(target: Target, scenario: &Scenario, other_apps: &[AppName]) -> Vec<S
     };
     let in_regions =
         |app: &&AppName| Vec::from_iter(regions(app).iter().map(|region| format!("{app} {region}")));
-    let as_place = |app: &&AppName| {
-        if place::stands_for_nodes(app.as_str(), &scenario.all_nodes) {
-            format!("{app}@{ALL}")
-        } else {
-            app.to_string()
-        }
-    };
+    let as_place = |app: &&AppName| schedule::as_place(app, scenario);
     match target {
         Target::Node => scenario.cluster.nodes.iter().map(|node| node.name.to_string()).collect(),
         Target::TwoRegions => {
@@ -200,14 +153,19 @@ mod tests {
             let schedule = drawer(kinds, false, seed).unwrap().draw();
             assert_eq!(schedule, drawer(kinds, false, seed).unwrap().draw());
             let text = schedule.scenario_text(&SHOP.parse().unwrap(), Bounds::of(&parse(SHOP).unwrap()));
-            assert_eq!(parse(&text).unwrap().faults, schedule.0);
+            let read = parse(&text).unwrap().faults.into_iter().map(|timed| Timed {
+                at: timed.at,
+                lasts: timed.lasts,
+                what: Disturbance::Fault(timed.fault),
+            });
+            assert_eq!(Vec::from_iter(read), schedule.0);
         }
     }
 
     #[test]
     fn only_wanted_and_possible_faults_are_drawn() {
         let schedule = drawer("Nodes, dependencies", true, 1).unwrap().draw();
-        assert!(schedule.0.iter().all(|timed| timed.fault.node().is_some()), "{schedule}");
+        assert!(schedule.0.iter().all(Timed::is_of_node), "{schedule}");
         assert!(drawer("reset", true, 1).is_none());
         assert!("disks".parse::<FaultKinds>().is_err());
     }

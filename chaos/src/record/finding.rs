@@ -76,6 +76,17 @@ pub enum Outcome {
     NotConfirmed,
 }
 
+impl std::fmt::Display for Outcome {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(match self {
+            Self::Survived => "survived",
+            Self::Failed => "failed",
+            Self::Undecided => "can't judge",
+            Self::NotConfirmed => "fault not confirmed",
+        })
+    }
+}
+
 impl Verdicts {
     /// The result of the run. A failure counts first, then an undecided expectation, then a fault without confirmation.
     pub fn outcome(&self) -> Outcome {
@@ -164,6 +175,12 @@ impl Finding {
             lines.extend(self.log.iter().map(|line| format!("  {line}")));
         }
         lines
+    }
+
+    /// All lines that a report has below the finding.
+    pub(crate) fn details(&self) -> Vec<String> {
+        let trace = self.example.iter().flat_map(|example| &example.lines).cloned();
+        self.evidence.iter().cloned().chain(self.circumstances()).chain(trace).collect()
     }
 
     pub(crate) fn shown_by(self, request: Option<&Failure>) -> Self {

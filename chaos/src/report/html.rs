@@ -3,8 +3,10 @@
 use maud::{DOCTYPE, Markup, PreEscaped, html};
 use skein_faults::units::seconds;
 
+use super::history;
 use super::plot::{Axis, Series, Shape, lanes, plot};
-use super::{history, without_forbidden_characters};
+use super::text::without_forbidden_characters;
+use crate::explore::{Ending, Status, Summary};
 use crate::record::{
     Answer, FailureKind, Finding, NotRun, Outcome, RunRecord, TimelineEntry, TimelineEntryKind,
 };
@@ -19,6 +21,87 @@ pub fn html(runs: &[RunRecord], not_run: &[NotRun]) -> String {
         ([], [only]) => only.scenario.clone(),
         _ => format!("{count} chaos scenarios"),
     };
+    let body = html! {
+        @if count != 1 {
+            h1 { (title) }
+            (overview(runs, not_run))
+        }
+        @for run in runs { (section(run)) }
+        @for scenario in not_run { (error_section(scenario)) }
+    };
+    page(&title, &body)
+}
+
+/// The plan and all runs of a search, and then the runs with failures, or else the last one.
+pub fn search_html(summary: &Summary) -> String {
+    let mut records = summary.notable_records();
+    if records.is_empty() {
+        records.extend(summary.results.main_record());
+    }
+    let class = match (summary.ending, &summary.error) {
+        (Ending::Survived, None) => "held",
+        (Ending::Undecided | Ending::NotConfirmed, None) => "unclear",
+        _ => "broken",
+    };
+
+    let body = html! {
+        section {
+            h1 { (summary.title) " " span class={ "badge " (class) } { (summary.headline()) } }
+            p.facts { "A search of " (seconds(summary.took.as_millis() as u64)) }
+            p.repeat { "Repeat it: " code { (summary.repeat) } }
+            div.panel {
+                @if let Some(error) = &summary.error { pre { (error) } }
+                @for line in summary.conclusion().iter().chain(&summary.scope()) { p { (line) } }
+            }
+            @if !summary.results.plan.is_empty() { div.panel { (plan(summary)) } }
+            details.panel { summary { "All " (summary.results.trials.len()) " runs" } (trials(summary)) }
+        }
+        @for run in records { (section(run)) }
+    };
+    page(&summary.title, &body)
+}
+
+fn plan(summary: &Summary) -> Markup {
+    let class = |status| match status {
+        Status::Passed => "held",
+        Status::Failed => "broken",
+        Status::NoEffect | Status::Undecided | Status::NotTried => "unclear",
+    };
+    html! {
+        table.plan {
+            tr { th { "The plan" } th { "Fault" } th { "Result" } }
+            @for row in &summary.results.plan {
+                tr {
+                    td { (row.aim) }
+                    td { code { (row.fault) } }
+                    td class=(class(row.status)) {
+                        (row.status)
+                        @if let Some(reason) = &row.reason { ": " (reason) }
+                    }
+                }
+            }
+        }
+    }
+}
+
+fn trials(summary: &Summary) -> Markup {
+    html! {
+        table.plan {
+            tr { th { "Run" } th { "Began" } th {} th { "Faults" } th { "Result" } }
+            @for trial in &summary.results.trials {
+                tr {
+                    td.number { (trial.number) }
+                    td.number { (seconds(trial.began_ms)) }
+                    td { (trial.purpose) }
+                    td { (trial.schedule) }
+                    td { (trial.outcome()) }
+                }
+            }
+        }
+    }
+}
+
+fn page(title: &str, body: &Markup) -> String {
     let page = html! {
         (DOCTYPE)
         html lang="en" {
@@ -28,14 +111,7 @@ pub fn html(runs: &[RunRecord], not_run: &[NotRun]) -> String {
                 title { (title) }
                 style { (PreEscaped(STYLE)) }
             }
-            body {
-                @if count != 1 {
-                    h1 { (title) }
-                    (overview(runs, not_run))
-                }
-                @for run in runs { (section(run)) }
-                @for scenario in not_run { (error_section(scenario)) }
-            }
+            body { (body) }
         }
     };
     without_forbidden_characters(&page.into_string())
@@ -64,12 +140,12 @@ fn overview(runs: &[RunRecord], not_run: &[NotRun]) -> Markup {
 }
 
 fn badge(outcome: Outcome) -> Markup {
-    match outcome {
-        Outcome::Survived => html! { span.badge.held { "survived" } },
-        Outcome::Failed => html! { span.badge.broken { "failed" } },
-        Outcome::Undecided => html! { span.badge.unclear { "can't judge" } },
-        Outcome::NotConfirmed => html! { span.badge.unclear { "fault not confirmed" } },
-    }
+    let class = match outcome {
+        Outcome::Survived => "held",
+        Outcome::Failed => "broken",
+        Outcome::Undecided | Outcome::NotConfirmed => "unclear",
+    };
+    html! { span class={ "badge " (class) } { (outcome) } }
 }
 
 fn not_run_badge() -> Markup {

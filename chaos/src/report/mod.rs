@@ -1,22 +1,18 @@
-//! Reports of runs as files: a page for people, and JUnit XML for CI systems. Both are made from records alone.
+//! Reports of runs and searches as files: a page for people, JUnit XML for CI systems, and Markdown for pull requests. All are made
+//! from records alone.
 
 mod history;
 mod html;
 mod junit;
+mod markdown;
 mod plot;
+mod text;
 
+#[cfg(test)]
+mod search_tests;
 #[cfg(test)]
 mod tests;
 
-pub use html::html;
-pub use junit::junit;
-
-/// Removes the characters that XML can't contain, not even escaped (XML 1.0, section 2.2). HTML forbids them too.
-fn without_forbidden_characters(text: &str) -> String {
-    let is_allowed = |char: &char| match char {
-        '\n' | '\t' => true,
-        '\u{fffe}' | '\u{ffff}' => false,
-        other => !other.is_control(),
-    };
-    text.chars().filter(is_allowed).collect()
-}
+pub use html::{html, search_html};
+pub use junit::{junit, search_junit};
+pub use markdown::{markdown, search_markdown};

@@ -4,11 +4,12 @@ use std::path::{Path, PathBuf};
 
 use anyhow::ensure;
 use clap::Args;
+use serde::{Deserialize, Serialize};
 use skein_model::AppName;
 
 use crate::text::shell_word;
 
-#[derive(Debug, Default, Args)]
+#[derive(Debug, Clone, Default, Args, Serialize, Deserialize)]
 pub(super) struct ProjectArgs {
     /// The app that takes the place of the sample app: one of the running cluster, or of --config [default: the first of --config that serves HTTP]
     #[arg(short, long)]

@@ -3,13 +3,17 @@
 mod first_deploy;
 mod waits;
 
+use std::collections::BTreeSet;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Context as _, anyhow, bail, ensure};
+use serde::{Deserialize, Serialize};
 use skein_api_types::ClusterJson;
-use skein_chaos::{ChaosError, Command, RunOptions, RunRecord, Runner, SAMPLE_APP, Scenario, Shell, fits};
+use skein_chaos::{
+    AppSpec, ChaosError, Command, RunOptions, RunRecord, Runner, SAMPLE_APP, Scenario, Shell, fits,
+};
 use skein_clock as clock;
 use skein_machine::OWN_PROGRAM;
 use skein_machine::isolation::choose;
@@ -52,6 +56,15 @@ pub(super) struct RunContext {
     home: Home,
     ctx: Ctx,
     interpreter: Interpreter,
+}
+
+/// What a [`RunContext`] has read. A job can't read it again, since secrets may have come from a pipe.
+#[derive(Serialize, Deserialize)]
+pub(super) struct Settings {
+    args: ProjectArgs,
+    project: Project,
+    running: Option<ClusterJson>,
+    upgrade_from: Option<PathBuf>,
 }
 
 /// The absolute path of the binary that `--upgrade-from` names.
@@ -142,6 +155,15 @@ impl RunContext {
         let running = ctx.cluster.is_some().then(|| ctx.testbed()).transpose()?;
         args.check(running.is_some())?;
         let project = Project::read(&args, running.as_ref()).await?;
+        Self::with_settings(Settings { args, project, running, upgrade_from }, ctx, interpreter)
+    }
+
+    pub(super) fn with_settings(
+        settings: Settings,
+        ctx: Ctx,
+        interpreter: Interpreter,
+    ) -> anyhow::Result<Self> {
+        let Settings { args, project, running, upgrade_from } = settings;
         if running.is_none() {
             prepare_process()?;
         }
@@ -154,6 +176,39 @@ impl RunContext {
             ctx,
             interpreter,
         })
+    }
+
+    pub(super) fn settings(&self) -> Settings {
+        Settings {
+            args: self.args.clone(),
+            project: self.project.clone(),
+            running: self.running.clone(),
+            upgrade_from: self.upgrade_from.clone(),
+        }
+    }
+
+    /// The apps of the first deploys.
+    pub(super) fn deployed_apps(&self, scenario: &Scenario) -> BTreeSet<AppName> {
+        let described = self.described_apps(scenario).into_iter().map(|app| app.name);
+        described.chain(self.project.apps.iter().map(|app| app.name.clone())).collect()
+    }
+
+    /// The directories in which the apps and the commands of a scenario run.
+    pub(super) fn directories(&self, found: &Found) -> anyhow::Result<Vec<PathBuf>> {
+        let mut directories = Vec::new();
+        for app in found.scenario.apps.iter().filter(|app| !app.is_sample) {
+            directories.push(match &app.file {
+                Some(file) => file.path.with_file_name(""),
+                None => std::env::current_dir()?,
+            });
+        }
+        for deploy in deploys::of_command_line(&self.project.apps, &self.args.command)? {
+            directories.push(deploy.directory.map_or_else(std::env::current_dir, Ok)?);
+        }
+        if !directories.is_empty() || found.scenario.commands().any(|it| matches!(it, Command::Shell(_))) {
+            directories.extend(found.directory.clone());
+        }
+        Ok(directories)
     }
 
     pub(super) async fn launch(&self, scenario: &Scenario) -> anyhow::Result<EmbeddedCluster> {
@@ -239,13 +294,8 @@ impl RunContext {
         dir: &ClusterDir,
         writes: Option<&WritesDirectory>,
     ) -> anyhow::Result<Vec<Deploy>> {
-        let mut apps = scenario.apps.clone();
-        // A running cluster has the sample app already.
-        if self.running.is_none() && self.project.apps.is_empty() {
-            apps.extend(scenario.sample_app());
-        }
         let mut deploys = Vec::new();
-        for app in apps {
+        for app in self.described_apps(scenario) {
             let app = match writes {
                 Some(writes) if app.is_sample => app.with_writes(&writes.place),
                 Some(_) | None => app,
@@ -254,6 +304,15 @@ impl RunContext {
         }
         deploys.extend(deploys::of_command_line(&self.project.apps, &self.args.command)?);
         Ok(deploys)
+    }
+
+    fn described_apps(&self, scenario: &Scenario) -> Vec<AppSpec> {
+        let mut apps = scenario.apps.clone();
+        // A running cluster has the sample app already.
+        if self.running.is_none() && self.project.apps.is_empty() {
+            apps.extend(scenario.sample_app());
+        }
+        apps
     }
 
     /// Runs the scenario's commands of `skein` in this process.
@@ -296,9 +355,14 @@ impl RunContext {
 
     /// The command that runs a scenario again.
     pub(super) fn repeat(&self, scenario: &str, seed: u64) -> String {
+        self.command(&format!("run {} --seed {seed}", shell_word(scenario)))
+    }
+
+    /// A subcommand of `skein chaos`, for the same cluster and apps.
+    pub(super) fn command(&self, subcommand: &str) -> String {
         let cluster =
             self.running.as_ref().map(|cluster| format!(" --cluster {}", cluster.name)).unwrap_or_default();
-        let mut words = vec![format!("skein{cluster} chaos run {} --seed {seed}", shell_word(scenario))];
+        let mut words = vec![format!("skein{cluster} chaos {subcommand}")];
         words.extend(self.args.words());
         words.join(" ")
     }

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use anyhow::{Context as _, ensure};
+use serde::{Deserialize, Serialize};
 use skein_api_types::ClusterJson;
 use skein_chaos::{AppFile, FileError, OUTSIDE, ProjectFiles, SAMPLE_APP};
 use skein_model::AppName;
@@ -14,7 +15,7 @@ use crate::ctx::testbed_client;
 use crate::secrets;
 use crate::up::apps::{self, App};
 
-#[derive(Default)]
+#[derive(Clone, Default, Serialize, Deserialize)]
 pub(super) struct Project {
     /// The apps of `--config`.
     pub(super) apps: Vec<App>,

@@ -10,8 +10,6 @@ use crate::{out, progress};
 
 /// A wait is first mentioned after this time, and again whenever its length has doubled.
 const QUIET_TIME: Duration = Duration::from_secs(10);
-/// Puts a line below that of its run in `skein chaos explore`.
-const INDENT: &str = "        ";
 
 /// Awaits `work`, and calls `tell` with the time that has passed while it takes long.
 pub(super) async fn telling<T>(work: impl Future<Output = T>, tell: impl AsyncFn(Duration)) -> T {
@@ -37,9 +35,9 @@ pub(super) fn tell(what: &str, waited: Duration, details: &[String]) {
         return progress::note(&line);
     }
 
-    out::announce(&format!("{INDENT}{line}"));
+    out::announce(&line);
     for detail in details {
-        out::announce(&format!("{INDENT}  {detail}"));
+        out::announce(&format!("  {detail}"));
     }
 }
 
