@@ -28,6 +28,7 @@ mod dns;
 mod egress;
 mod every_day;
 mod explain;
+mod explore;
 mod external_hosts;
 mod faults;
 mod flycast;
