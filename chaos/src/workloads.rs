@@ -3,6 +3,7 @@
 //! `requests` is the `[[load]]` of a scenario, which keeps no history. Each `[[workload]]` has a [`Kind`], which decides
 //! what its clients ask for and how their history is checked. A kind does no I/O; `run::workload` sends the requests.
 
+pub(crate) mod claim;
 mod kind;
 mod register;
 pub(crate) mod requests;
@@ -12,12 +13,12 @@ mod spec;
 use serde::{Deserialize, Deserializer};
 
 pub use self::kind::WorkloadKind;
-pub(crate) use self::kind::{Kind, Ledger, Restriction, Written};
+pub(crate) use self::kind::{Kind, Ledger, Mode, Reads, Restriction, Written};
 pub(crate) use self::spec::Paging;
 pub use self::spec::{Guarantees, Workload};
 
 /// The kinds that a scenario can name.
-const KINDS: &[&dyn Kind] = &[&set::Set, &register::Register];
+const KINDS: &[&dyn Kind] = &[&set::Set, &register::Register, &claim::Claim];
 
 pub(crate) fn kind_names() -> Vec<&'static str> {
     KINDS.iter().map(|kind| kind.name()).collect()

@@ -17,6 +17,7 @@ mod backups;
 mod bad_input;
 mod builds;
 mod cdn;
+mod claims;
 mod clock;
 mod connections;
 mod containers;

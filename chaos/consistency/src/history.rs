@@ -20,7 +20,7 @@ pub struct Operation {
     /// Whether the proxy has sent this write more than once, or may have.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub repeated: bool,
-    /// Whether this read is one of the last, after the system has had its time to settle.
+    /// Whether this read or claim is one of the last, after the system has had its time to settle.
     #[serde(default, rename = "final", skip_serializing_if = "std::ops::Not::not")]
     pub is_final: bool,
 }
@@ -38,7 +38,7 @@ pub enum Outcome {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "action", rename_all = "snake_case")]
 pub enum Action {
-    /// Sets a register, or adds an item to the set, whose key is 0.
+    /// Sets a register, claims a key, or adds an item to the set, whose key is 0.
     Write { key: u32, value: Value },
     /// Reads a register. `None` is what it had before the history.
     Read { key: u32, value: Option<Value> },
@@ -116,6 +116,8 @@ pub struct Anomalies {
     pub foreign_values: Violations,
     /// The items or keys about which final reads contradict each other.
     pub diverged: Violations,
+    /// The keys with more acknowledged claims than they may have.
+    pub overclaimed: Violations,
 }
 
 /// A read that began after a write was acknowledged, and shows an earlier state.

@@ -44,6 +44,14 @@ struct Outgoing {
     body: Bytes,
 }
 
+/// A request whose form, if it has one, is fetched and filled in.
+pub(crate) struct Staged {
+    request: Outgoing,
+    /// Those for the page of its form.
+    hops: Vec<Hop>,
+    earlier_messages: Vec<String>,
+}
+
 impl Browser {
     /// The first endpoint is that of the client's app.
     pub(crate) fn new(
@@ -65,29 +73,37 @@ impl Browser {
     }
 
     pub(crate) async fn send(&mut self, template: &RequestTemplate) -> Exchange {
-        let request = match self.prepare(template) {
-            Ok(request) => request,
-            Err(problem) => return unsent(template.to_string(), problem),
-        };
-        let page = self.follow(request.clone()).await;
+        match self.stage(template).await {
+            Ok(staged) => self.submit(staged).await,
+            Err(unsent) => unsent,
+        }
+    }
+
+    /// Does all that comes before the request itself. The error is the exchange of a request that can't be made.
+    pub(crate) async fn stage(&mut self, template: &RequestTemplate) -> Result<Staged, Exchange> {
+        let request = self.prepare(template).map_err(|problem| unsent(template.to_string(), problem))?;
         if template.form.is_none() {
-            return page;
+            return Ok(Staged { request, hops: Vec::new(), earlier_messages: Vec::new() });
         }
 
-        let (mut hops, form) = self.fill_form(page, template).await;
+        let page = self.follow(request.clone()).await;
+        let (hops, form) = self.fill_form(page, template).await;
         let submission =
             form.and_then(|(form, messages)| Ok((self.submission(form, &request, &hops)?, messages)));
         match submission {
-            Ok((submission, earlier_messages)) => {
-                let sent = self.follow(submission).await;
-                let own = sent.own.map(|own| own + hops.len());
-                hops.extend(sent.hops);
-                Exchange { hops, own, stopped: sent.stopped, earlier_messages }
-            }
+            Ok((request, earlier_messages)) => Ok(Staged { request, hops, earlier_messages }),
             Err(problem) => {
-                Exchange { hops, own: None, stopped: Some(problem.text), earlier_messages: Vec::new() }
+                Err(Exchange { hops, own: None, stopped: Some(problem.text), earlier_messages: Vec::new() })
             }
         }
+    }
+
+    pub(crate) async fn submit(&mut self, staged: Staged) -> Exchange {
+        let Staged { request, mut hops, earlier_messages } = staged;
+        let sent = self.follow(request).await;
+        let own = sent.own.map(|own| own + hops.len());
+        hops.extend(sent.hops);
+        Exchange { hops, own, stopped: sent.stopped, earlier_messages }
     }
 
     /// Sends a request, and follows no redirect.

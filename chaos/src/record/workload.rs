@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use skein_consistency::{Action, Missed, Operation, Outcome, Value, Violations};
 use skein_model::{MachineId, RegionCode, TraceId};
 
-use crate::scenario::{Guarantees, WorkloadKind};
+use crate::workloads::{Guarantees, Mode, Workload, WorkloadKind};
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct WorkloadRecord {
@@ -15,6 +15,9 @@ pub struct WorkloadRecord {
     pub expect: Guarantees,
     /// The app gets each value of the history with this number added.
     pub value_offset: u64,
+    /// What the app gets for each key of the history. Without any, it gets keys as it gets values.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub keys: Vec<String>,
     /// All operations, in the order of their ends.
     pub history: Vec<OperationRecord>,
     /// The acknowledged writes that could not be read, because their answer had no id.
@@ -87,6 +90,9 @@ pub struct OperationRecord {
     /// Whether the proxy had to wait for a Machine or try another one.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub hindered: bool,
+    /// Whether this is a claim that the app has turned down, as it should if others have won.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub rejected: bool,
 }
 
 /// Proofs name operations by their indexes in the history.
@@ -106,6 +112,8 @@ pub struct Analysis {
     pub foreign_values: Violations,
     #[serde(default)]
     pub diverged: Violations,
+    #[serde(default)]
+    pub overclaimed: Violations,
     /// The stale reads, with the proof of the stalest.
     pub stale: Violations,
     /// The greatest staleness of the reads of each region in each second, in milliseconds.
@@ -118,8 +126,8 @@ pub(crate) fn operations(history: &[OperationRecord]) -> Vec<Operation> {
 }
 
 impl Analysis {
-    pub(crate) fn of(kind: WorkloadKind, history: &[OperationRecord]) -> Self {
-        let found = kind.check(&operations(history));
+    pub(crate) fn of(workload: &Workload, history: &[OperationRecord]) -> Self {
+        let found = workload.kind.check(&operations(history), &workload.expect);
         let mut analysis = Self {
             duplicates: found.duplicates,
             missed_own_writes: found.missed_own_writes,
@@ -128,6 +136,7 @@ impl Analysis {
             visible_refusals: found.visible_refusals,
             foreign_values: found.foreign_values,
             diverged: found.diverged,
+            overclaimed: found.overclaimed,
             ..Self::default()
         };
         analysis.add_losses(history, &found.lost);
@@ -214,6 +223,10 @@ impl OperationRecord {
     pub(crate) fn is_done(&self) -> bool {
         self.operation.outcome == Outcome::Done
     }
+
+    pub(crate) fn has_failed(&self) -> bool {
+        !self.is_done() && !self.rejected
+    }
 }
 
 impl WorkloadRecord {
@@ -221,6 +234,15 @@ impl WorkloadRecord {
     pub(crate) fn describe(&self, record: &OperationRecord, about: Option<Value>) -> String {
         let text = |value: &Value| self.value_offset + u64::from(*value);
         let result = match (&record.operation.action, record.operation.outcome) {
+            (Action::Write { key, .. }, outcome) if matches!(self.kind.mode(), Mode::Volleys) => {
+                let verb = match outcome {
+                    Outcome::Done => "won",
+                    Outcome::Unknown if !record.rejected => "may have won",
+                    Outcome::Unknown | Outcome::NotDone => "did not win",
+                };
+                let key = self.keys.get(*key as usize).cloned().unwrap_or_else(|| text(key).to_string());
+                format!("{verb} the key {key}")
+            }
             (Action::Write { value, .. }, Outcome::Done) => format!("wrote {}", text(value)),
             (Action::Write { value, .. }, Outcome::Unknown) => format!("may have written {}", text(value)),
             (Action::Write { value, .. }, Outcome::NotDone) => format!("did not write {}", text(value)),

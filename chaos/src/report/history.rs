@@ -4,7 +4,8 @@ use maud::{Markup, html};
 use skein_consistency::Outcome;
 
 use super::plot::{Axis, Series, Shape, WIDTH, number, plot};
-use crate::record::{ProofStep, RunRecord, WorkloadRecord};
+use crate::record::{OperationRecord, ProofStep, RunRecord, WorkloadRecord};
+use crate::workloads::Mode;
 
 /// The height of a row, with its label above its bar.
 const ROW: f64 = 32.0;
@@ -13,28 +14,36 @@ const BAR: f64 = 10.0;
 const TICKS: u32 = 6;
 
 pub(super) fn plots(workload: &WorkloadRecord, axis: Axis<'_>) -> Markup {
-    let outcomes = [
-        (Outcome::NotDone, "not done", "bad"),
-        (Outcome::Unknown, "unknown", "c0"),
-        (Outcome::Done, "done", "good"),
-    ];
-    let operations = outcomes.map(|(outcome, name, color)| {
+    let series = |name, color, counts: &dyn Fn(&OperationRecord) -> bool| {
         let mut values = vec![0.0; axis.seconds];
-        for record in workload
-            .history
-            .iter()
-            .filter(|record| record.operation.outcome == outcome && record.operation.start_us >= 0)
+        for record in
+            workload.history.iter().filter(|record| counts(record) && record.operation.start_us >= 0)
         {
             values[((record.operation.start_us / 1_000_000) as usize).min(axis.seconds - 1)] += 1.0;
         }
         Series { name, values, color: Some(color) }
-    });
+    };
+    let title = format!("{}: operations", workload.name);
+    if matches!(workload.kind.mode(), Mode::Volleys) {
+        let claims = [
+            series("failed", "bad", &OperationRecord::has_failed),
+            series("rejected", "c0", &|record| record.rejected),
+            series("won", "good", &OperationRecord::is_done),
+        ];
+        return plot(&title, "1/s", Shape::Areas, &claims, axis);
+    }
+
+    let operations = [
+        series("not done", "bad", &|record| record.operation.outcome == Outcome::NotDone),
+        series("unknown", "c0", &|record| record.operation.outcome == Outcome::Unknown),
+        series("done", "good", &OperationRecord::is_done),
+    ];
     let regions = workload.analysis.staleness_ms.iter();
     let staleness: Vec<Series<'_>> = regions
         .map(|(region, values)| Series { name: region.as_str(), values: values.clone(), color: None })
         .collect();
     html! {
-        (plot(&format!("{}: operations", workload.name), "1/s", Shape::Areas, &operations, axis))
+        (plot(&title, "1/s", Shape::Areas, &operations, axis))
         (plot(&format!("{}: staleness of reads in", workload.name), "ms", Shape::Lines, &staleness, axis))
     }
 }

@@ -9,7 +9,7 @@ use skein_model::{AppName, RegionCode};
 use super::table::Table;
 use super::{request, value};
 use crate::client::{RequestTemplate, Source, Success, Template};
-use crate::workloads::{Guarantees, Paging, Restriction, Workload, kind_named, kind_names};
+use crate::workloads::{Guarantees, Mode, Paging, Restriction, Workload, kind_named, kind_names};
 
 /// The most operations that the rate of a workload may come to.
 pub(super) const MAX_OPERATIONS: f64 = 2e6;
@@ -41,6 +41,7 @@ pub(super) fn read(
     let headers = fields.optional("headers", request::headers).unwrap_or_default();
     let setup =
         fields.optional("setup", |value| value::one_or_more(value, request::read)).unwrap_or_default();
+    let create = fields.optional("create", request::read);
     let write = fields.required(
         "write",
         "how a value is written, such as 'POST /orders item={value}'",
@@ -55,31 +56,28 @@ pub(super) fn read(
     let pattern = fields.optional("pattern", pattern);
     let timeout = fields.optional("timeout", value::positive_duration).unwrap_or(TIMEOUT);
     let settle = fields.optional("settle", value::duration);
-    let usual = Guarantees {
-        no_lost_writes: true,
-        no_duplicates: fields.has("list"),
-        writes_again: true,
-        no_refused_writes: true,
-        no_foreign_values: kind.is_some_and(|kind| kind.overwrites()),
-        replicas_converge: true,
-        ..Guarantees::default()
-    };
+    let usual = kind.map(|kind| kind.usual_guarantees(&|key| fields.has(key))).unwrap_or_default();
     let expect = fields.table("expect", |fields| guarantees(fields, &usual)).unwrap_or(usual);
     let mut write = write?;
     if success.is_some() && write.success.is_some() {
         fields.error("success", "is in `write` too; keep one of them");
     }
     write.success = write.success.or(success);
-    let keys = keys.unwrap_or_else(|| numbered_keys(if write.uses("key") { KEYS } else { 1 }));
+    let kind = kind?;
+    let keys = keys.unwrap_or_else(|| match kind.mode() {
+        Mode::Reads(_) => numbered_keys(if write.uses("key") { KEYS } else { 1 }),
+        Mode::Volleys => Vec::new(),
+    });
     let mut workload = Workload {
         name: name?,
-        kind: kind?,
+        kind,
         app: app?,
         rate,
         from,
         clients,
         keys,
         setup,
+        create,
         write,
         read,
         list,
@@ -168,6 +166,7 @@ fn guarantees(fields: &mut Table<'_, '_>, usual: &Guarantees) -> Guarantees {
         linearizable: fields.optional("linearizable", value::boolean).unwrap_or_default(),
         max_staleness: fields.optional("max_staleness", value::duration),
         answered_within: fields.optional("answered_within", value::positive_duration),
+        winners: fields.optional("winners", |value| value::count_between(value, 1, 1_000)).or(usual.winners),
     }
 }
 
@@ -178,18 +177,25 @@ fn complete_requests(
     headers: &BTreeMap<String, Template>,
 ) {
     let setup = workload.setup.iter_mut().map(|request| ("setup", Some(request), &[][..]));
+    let read_variables = match workload.kind.mode() {
+        Mode::Reads(reads) => reads.read_variables(),
+        // Any `read` is refused later, with a better message than one about its variables.
+        Mode::Volleys => workload.kind.write_variables(),
+    };
     let others = [
+        ("create", workload.create.as_mut(), &["key"][..]),
         ("write", Some(&mut workload.write), workload.kind.write_variables()),
-        ("read", workload.read.as_mut(), workload.kind.read_variables()),
+        ("read", workload.read.as_mut(), read_variables),
         ("list", workload.list.as_mut(), &["page", "offset", "cursor"]),
     ];
     let mut common = vec!["client".to_owned(), "region".to_owned()];
     for (key, request, own) in setup.chain(others) {
         let Some(request) = request else { continue };
         let known: Vec<&str> = own.iter().copied().chain(common.iter().map(String::as_str)).collect();
+        let may_save = ["setup", "create"].contains(&key);
         for (name, value) in headers {
             // A login goes without the token that it fetches.
-            if key != "setup" || value.variables().all(|name| known.contains(&name)) {
+            if !may_save || value.variables().all(|name| known.contains(&name)) {
                 request.headers.entry(name.clone()).or_insert_with(|| value.clone());
             }
         }
@@ -201,8 +207,11 @@ fn complete_requests(
                 &format!("has the unknown variable {{{unknown}}}; here there are {}{near}", known.join(", ")),
             );
         }
-        if key != "setup" && !request.save.is_empty() {
-            fields.error(key, "has no `save`, which is for `setup`; `id` says where the id of an item is");
+        if !may_save && !request.save.is_empty() {
+            fields.error(
+                key,
+                "has no `save`, which is for `setup` and `create`; `id` says where the id of an item is",
+            );
         }
         if key != "setup" && request.again.is_some() {
             fields.error(key, "has no `again`, which is for `setup`; no other request is repeated");
@@ -214,10 +223,21 @@ fn complete_requests(
 fn report_contradictions(fields: &mut Table<'_, '_>, workload: &Workload, regions: &[RegionCode]) {
     let Workload { write, read, expect, .. } = workload;
     let read_uses = |name: &str| read.as_ref().is_some_and(|read| read.uses(name));
+    let has_reads = matches!(workload.kind.mode(), Mode::Reads(_));
     let rules = [
-        (!write.uses("value"), "write", "has no {value}, by which a read tells this write from others"),
         (
-            !fields.has("read") && !fields.has("list"),
+            has_reads && workload.create.is_some(),
+            "create",
+            "is for a claim; `setup` prepares other workloads",
+        ),
+        (has_reads && expect.winners.is_some(), "expect", "`winners` is for a claim"),
+        (
+            has_reads && !write.uses("value"),
+            "write",
+            "has no {value}, by which a read tells this write from others",
+        ),
+        (
+            has_reads && !fields.has("read") && !fields.has("list"),
             "read",
             "is missing; write it, or `list` for all items of a set",
         ),

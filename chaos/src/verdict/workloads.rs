@@ -1,5 +1,6 @@
 //! Checks what is expected of the history of a workload, and tells each violation by the operations that prove it.
 
+mod claims;
 mod rules;
 
 use std::collections::BTreeSet;
@@ -10,6 +11,7 @@ use skein_model::RegionCode;
 
 use crate::record::{Answer, Cap, Finding, OperationRecord, Phase, ProofStep, RunRecord, WorkloadRecord};
 use crate::scenario::StepRole;
+use crate::workloads::{Mode, Reads};
 
 /// How long a fault of the cluster may still delay requests after its end, in milliseconds.
 const AFTERMATH_MS: u64 = 3_000;
@@ -21,24 +23,37 @@ pub(super) struct Judge<'r> {
 
 impl Judge<'_> {
     pub(super) fn findings(&self) -> Vec<Finding> {
+        let mut findings = match self.workload.kind.mode() {
+            Mode::Reads(kind) => self.findings_of_reads(kind),
+            Mode::Volleys => self.findings_of_claims(),
+        };
+        findings.extend(self.check_patience());
+        findings
+    }
+
+    fn findings_of_reads(&self, kind: &dyn Reads) -> Vec<Finding> {
         let mut findings = vec![self.check_use(), self.check_final_reads()];
         findings.extend(self.check_recovery());
-        for rule in self.rules().into_iter().filter(|rule| rule.is_expected) {
+        for rule in self.rules(kind).into_iter().filter(|rule| rule.is_expected) {
             let proof = if rule.answer == Answer::Yes { &[][..] } else { rule.proof };
             findings.push(self.finding(rule.key, &rule.text, rule.answer, rule.observed, proof));
         }
-        findings.extend(self.check_patience());
         findings
     }
 
     /// The rules that are not expected, each with what was seen, and the limits of the others.
     pub(super) fn not_checked(&self) -> Vec<String> {
-        let WorkloadRecord { name, expect, exempt, cap, .. } = self.workload;
-        let rules = self.rules().into_iter().filter(|rule| !rule.is_expected);
+        let WorkloadRecord { name, kind, keys, expect, exempt, cap, .. } = self.workload;
+        let (rules, can_write_again) = match kind.mode() {
+            Mode::Reads(kind) => (self.rules(kind), true),
+            // The run has used up the keys of a list.
+            Mode::Volleys => (Vec::new(), keys.is_empty()),
+        };
+        let rules = rules.into_iter().filter(|rule| !rule.is_expected);
         let mut gaps: Vec<String> =
             rules.map(|rule| format!("{name}: `{}`: not checked; {}", rule.key, rule.observed)).collect();
 
-        if !expect.writes_again {
+        if can_write_again && !expect.writes_again {
             gaps.push(format!("{name}: `writes_again`: not checked; no write was tried after healing"));
         }
         for region in exempt {

@@ -8,7 +8,7 @@ use serde::{Serialize, Serializer};
 use skein_consistency::{Action, Anomalies, Operation, Value};
 use skein_model::random::Seed;
 
-use super::spec::Workload;
+use super::spec::{Guarantees, Workload};
 
 /// The rules of one kind of workload.
 pub trait Kind: Sync {
@@ -18,14 +18,33 @@ pub trait Kind: Sync {
     /// The variables of `write`, beside those of each request.
     fn write_variables(&self) -> &'static [&'static str];
 
-    /// The same for `read`.
-    fn read_variables(&self) -> &'static [&'static str];
+    fn mode(&self) -> Mode;
+
+    /// What is expected by default. `has` tells whether the `[[workload]]` has a key.
+    fn usual_guarantees(&self, has: &dyn Fn(&str) -> bool) -> Guarantees;
 
     /// What a workload of this kind must not combine.
     fn restrictions(&self, workload: &Workload) -> Vec<Restriction>;
 
     /// Whether a write destroys the earlier value of its key.
     fn overwrites(&self) -> bool;
+
+    fn check(&self, history: &[Operation], expect: &Guarantees) -> Anomalies;
+}
+
+/// How the clients of a kind send their requests.
+#[derive(Clone, Copy)]
+pub enum Mode {
+    /// Each client writes and reads at its own pace, and the reads are judged.
+    Reads(&'static dyn Reads),
+    /// All clients write one key at the same time, and the responses are judged.
+    Volleys,
+}
+
+/// The rules of a kind whose clients read what they have written.
+pub trait Reads: Sync {
+    /// The variables of `read`, beside those of each request.
+    fn read_variables(&self) -> &'static [&'static str];
 
     /// What a client does next. `own_write` is its last operation, if that was an acknowledged write.
     fn next_action(
@@ -41,8 +60,6 @@ pub trait Kind: Sync {
 
     /// The reads that show all data.
     fn final_reads(&self, workload: &Workload, ledger: &Ledger) -> Vec<Action>;
-
-    fn check(&self, history: &[Operation]) -> Anomalies;
 
     /// The words after the number of lost writes, out of so many acknowledged ones.
     fn describe_loss(&self, acknowledged: usize) -> String;

@@ -4,7 +4,7 @@ use skein_consistency::{Action, Anomalies, Operation};
 use skein_model::Random as _;
 use skein_model::random::Seed;
 
-use super::{Kind, Ledger, Restriction, Workload, Written};
+use super::{Guarantees, Kind, Ledger, Mode, Reads, Restriction, Workload, Written};
 
 pub(super) struct Register;
 
@@ -17,8 +17,12 @@ impl Kind for Register {
         &["key", "value"]
     }
 
-    fn read_variables(&self) -> &'static [&'static str] {
-        &["key"]
+    fn mode(&self) -> Mode {
+        Mode::Reads(&Self)
+    }
+
+    fn usual_guarantees(&self, _: &dyn Fn(&str) -> bool) -> Guarantees {
+        Guarantees { no_foreign_values: true, ..Guarantees::of_reads() }
     }
 
     fn restrictions(&self, workload: &Workload) -> Vec<Restriction> {
@@ -43,6 +47,16 @@ impl Kind for Register {
         true
     }
 
+    fn check(&self, history: &[Operation], _: &Guarantees) -> Anomalies {
+        skein_consistency::check_register(history)
+    }
+}
+
+impl Reads for Register {
+    fn read_variables(&self) -> &'static [&'static str] {
+        &["key"]
+    }
+
     /// A client reads the key that it has just written. Otherwise it writes or reads by chance.
     fn next_action(
         &self,
@@ -65,10 +79,6 @@ impl Kind for Register {
 
     fn final_reads(&self, workload: &Workload, _: &Ledger) -> Vec<Action> {
         (0..workload.keys.len() as u32).map(|key| Action::Read { key, value: None }).collect()
-    }
-
-    fn check(&self, history: &[Operation]) -> Anomalies {
-        skein_consistency::check_register(history)
     }
 
     fn describe_loss(&self, _: usize) -> String {

@@ -4,7 +4,7 @@ use skein_consistency::{Action, Anomalies, Operation};
 use skein_model::Random as _;
 use skein_model::random::Seed;
 
-use super::{Kind, Ledger, Restriction, Workload, Written};
+use super::{Guarantees, Kind, Ledger, Mode, Reads, Restriction, Workload, Written};
 
 /// A read asks for one of so many latest items, which are the ones that a replica may lack.
 const RECENT_ITEMS: usize = 5;
@@ -20,8 +20,12 @@ impl Kind for Set {
         &["value"]
     }
 
-    fn read_variables(&self) -> &'static [&'static str] {
-        &["value", "id"]
+    fn mode(&self) -> Mode {
+        Mode::Reads(&Self)
+    }
+
+    fn usual_guarantees(&self, has: &dyn Fn(&str) -> bool) -> Guarantees {
+        Guarantees { no_duplicates: has("list"), ..Guarantees::of_reads() }
     }
 
     fn restrictions(&self, workload: &Workload) -> Vec<Restriction> {
@@ -46,6 +50,16 @@ impl Kind for Set {
 
     fn overwrites(&self) -> bool {
         false
+    }
+
+    fn check(&self, history: &[Operation], _: &Guarantees) -> Anomalies {
+        skein_consistency::check_set(history)
+    }
+}
+
+impl Reads for Set {
+    fn read_variables(&self) -> &'static [&'static str] {
+        &["value", "id"]
     }
 
     /// A client reads what it has just written. Otherwise it writes or reads by chance.
@@ -89,10 +103,6 @@ impl Kind for Set {
             .chain(refused.into_iter().flatten())
             .map(|value| Action::Find { value: *value, found: false })
             .collect()
-    }
-
-    fn check(&self, history: &[Operation]) -> Anomalies {
-        skein_consistency::check_set(history)
     }
 
     fn describe_loss(&self, acknowledged: usize) -> String {

@@ -20,10 +20,12 @@ pub struct Workload {
     pub(crate) from: Vec<RegionCode>,
     /// The number of clients in each region.
     pub(crate) clients: u32,
-    /// What `{key}` stands for. A set has one key.
+    /// What `{key}` stands for. A set has one key. Empty if each volley has a new one.
     pub(crate) keys: Vec<String>,
     /// What each client sends first.
     pub(crate) setup: Vec<RequestTemplate>,
+    /// Makes the key of a volley.
+    pub(crate) create: Option<RequestTemplate>,
     pub(crate) write: RequestTemplate,
     /// Reads a key or an item. A set has this or `list`, or both.
     pub(crate) read: Option<RequestTemplate>,
@@ -73,4 +75,20 @@ pub struct Guarantees {
     /// How long the app may take for any answer, also for an error.
     #[serde(with = "millis::option")]
     pub answered_within: Option<Duration>,
+    /// How many claims of one key may succeed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub winners: Option<u32>,
+}
+
+impl Guarantees {
+    /// The defaults of all kinds that read.
+    pub(super) fn of_reads() -> Self {
+        Self {
+            no_lost_writes: true,
+            writes_again: true,
+            no_refused_writes: true,
+            replicas_converge: true,
+            ..Self::default()
+        }
+    }
 }

@@ -13,7 +13,7 @@ use super::session::{RETRY_PAUSE, Session};
 use super::settling::{Patience, Sample, Settling};
 use super::team::Team;
 use crate::record::operations;
-use crate::workloads::Ledger;
+use crate::workloads::{Ledger, Reads};
 
 /// The time between two looks at an app that is watched.
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
@@ -22,7 +22,7 @@ const FINAL_READERS: usize = 8;
 /// After so many failures in a row, a final reader gives up for this round.
 const MAX_FINAL_FAILURES: u32 = 3;
 /// The fewest writes that a region tries. A pool may have to find each of its broken connections.
-const MIN_ATTEMPTS: usize = 10;
+pub(super) const MIN_ATTEMPTS: usize = 10;
 
 /// The time after healing.
 pub(super) struct Aftermath {
@@ -33,9 +33,9 @@ pub(super) struct Aftermath {
 
 impl Team<'_> {
     /// Reads until `end`, for effects that come and go. The final reads show those that stay.
-    pub(super) async fn watch(&mut self, end: Instant) {
+    pub(super) async fn watch(&mut self, kind: &dyn Reads, end: Instant) {
         let recorder = &self.recorder;
-        let actions = recorder.workload.kind.final_reads(recorder.workload, &Ledger::default());
+        let actions = kind.final_reads(recorder.workload, &Ledger::default());
         let watch = async |reader: &mut Session| {
             for action in actions.iter().cycle() {
                 if Instant::now() + WATCH_INTERVAL >= end {
@@ -91,13 +91,17 @@ impl Team<'_> {
 
     /// Writes in each region that did so before, until that succeeds. Returns the first and the last attempt of each
     /// region in which it does not.
-    pub(super) async fn write_again(&mut self, aftermath: &Aftermath) -> BTreeMap<RegionCode, [usize; 2]> {
+    pub(super) async fn write_again(
+        &mut self,
+        aftermath: &Aftermath,
+        write_once: impl AsyncFn(&Recorder<'_>, &mut Session) -> Performed,
+    ) -> BTreeMap<RegionCode, [usize; 2]> {
         let recorder = &self.recorder;
         let has_written = |region: RegionCode| {
             let history = &recorder.log.borrow().history;
-            history
-                .iter()
-                .any(|record| record.from == region && record.operation.action.is_write() && record.is_done())
+            history.iter().any(|record| {
+                record.from == region && record.operation.action.is_write() && !record.has_failed()
+            })
         };
         let deadline = aftermath.healed + aftermath.patience.limit;
 
@@ -173,7 +177,7 @@ fn count_missing(recorder: &Recorder<'_>, samples: &mut [Sample]) {
         operation.is_final = positions.contains_key(&index);
     }
 
-    for missed in recorder.workload.kind.check(&history).lost {
+    for missed in recorder.workload.kind.check(&history, &recorder.workload.expect).lost {
         samples[positions[&missed.read]].missing += 1;
     }
 }

@@ -15,7 +15,7 @@ use super::session::{RETRY_PAUSE, Session, SetupFailure};
 use super::team::Team;
 use crate::client::one_line;
 use crate::run::error::Unfit;
-use crate::workloads::{Ledger, Written};
+use crate::workloads::{Ledger, Reads, Written};
 
 /// The number of acknowledged writes that is enough.
 const WRITES: usize = 3;
@@ -38,7 +38,7 @@ impl Unfit {
         }
     }
 
-    fn of_operation(
+    pub(super) fn of_operation(
         recorder: &Recorder<'_>,
         cause: String,
         operation: &Performed,
@@ -54,6 +54,12 @@ impl Unfit {
 
     /// The body of a login is not quoted, since it has a password.
     fn of_setup(failure: &SetupFailure, session: &Session) -> Box<Self> {
+        let request = format!("a request for the set-up of a client in {}", session.browser.region);
+        Self::of_preparation(&request, "setup", failure)
+    }
+
+    /// `request` describes what has failed, and `key` is its key in the workload.
+    pub(super) fn of_preparation(request: &str, key: &str, failure: &SetupFailure) -> Box<Self> {
         let SetupFailure { inspection, missing } = failure;
         let (problem, remedy) = match missing {
             Some(name) => (
@@ -61,15 +67,14 @@ impl Unfit {
                 "`save` says where it is: a field of JSON, `html:SELECTOR`, `header:NAME` or `cookie:NAME`"
                     .to_owned(),
             ),
-            None => ("failed".to_owned(), remedy("setup", &inspection.judgement)),
+            None => ("failed".to_owned(), remedy(key, &inspection.judgement)),
         };
-        let cause = format!("a request for the set-up of a client in {} {problem}", session.browser.region);
-        Box::new(Self::new(cause, &inspection.trail, &remedy))
+        Box::new(Self::new(format!("{request} {problem}"), &inspection.trail, &remedy))
     }
 }
 
 /// What would help a request that has failed. `key` is its key in the workload.
-fn remedy(key: &str, judgement: &Judgement) -> String {
+pub(super) fn remedy(key: &str, judgement: &Judgement) -> String {
     const FORM: &str =
         "{ form = \"/page\", fields = { … } } submits a form with its hidden fields, such as a CSRF token";
     match &judgement.objection {
@@ -96,15 +101,17 @@ fn remedy(key: &str, judgement: &Judgement) -> String {
 
 impl Team<'_> {
     /// Sets the clients up, and checks that they can write and read. Each step waits for the app for up to `patience`.
-    pub(super) async fn calibrate(&mut self, patience: Duration) -> Result<(), Box<Unfit>> {
-        self.set_up(patience).await?;
+    pub(super) async fn calibrate(&mut self, kind: &dyn Reads, patience: Duration) -> Result<(), Box<Unfit>> {
+        let deadline = Instant::now() + patience;
+        join_all(self.readers.iter().map(|reader| warm_up(&self.recorder, kind, reader.clone(), deadline)))
+            .await;
+        self.set_up(deadline).await?;
         let written = self.write_some(patience).await?;
         self.look_for_unsent_value().await?;
 
         let workload = self.recorder.workload;
         let patience = patience.max(workload.settle.unwrap_or_default());
-        let reads: Vec<Vec<Action>> =
-            written.iter().map(|write| workload.kind.reads_of(workload, *write)).collect();
+        let reads: Vec<Vec<Action>> = written.iter().map(|write| kind.reads_of(workload, *write)).collect();
         for request in 0..reads[0].len() {
             let mut actions: Vec<Action> = reads.iter().map(|reads| reads[request].clone()).collect();
             actions.dedup();
@@ -113,11 +120,8 @@ impl Team<'_> {
         Ok(())
     }
 
-    async fn set_up(&mut self, patience: Duration) -> Result<(), Box<Unfit>> {
+    pub(super) async fn set_up(&mut self, deadline: Instant) -> Result<(), Box<Unfit>> {
         let recorder = &self.recorder;
-        let deadline = Instant::now() + patience;
-        join_all(self.readers.iter().map(|reader| warm_up(recorder, reader.clone(), deadline))).await;
-
         let sessions = futures_util::stream::iter(self.clients.iter_mut().chain(&mut self.readers));
         let set_up = async |session: &mut Session| match session.set_up(recorder, deadline).await {
             Ok(()) => Ok(()),
@@ -136,9 +140,8 @@ impl Team<'_> {
         let mut refusals = 0;
 
         for attempt in 0.. {
-            // The clients of a region follow each other.
-            let clients = workload.clients as usize;
-            let session = &mut self.clients[attempt % regions * clients + attempt / regions % clients];
+            let client = self.in_turn(attempt);
+            let session = &mut self.clients[client];
             let key = (attempt % workload.keys.len()) as u32;
             let action = recorder.log.borrow_mut().ledger.new_write(key);
             let write = recorder.perform(session, action).await;
@@ -156,8 +159,7 @@ impl Team<'_> {
                     ));
                 }
             }
-            let is_outage = write.trail.status.is_none_or(|status| status >= 500);
-            refusals += usize::from(write.judgement.outcome == Outcome::NotDone && !is_outage);
+            refusals += usize::from(write.judgement.outcome == Outcome::NotDone && !write.trail.is_outage());
 
             let is_enough = written.len() >= WRITES && attempt + 1 >= regions;
             let is_hopeless = refusals >= MAX_REFUSALS.max(regions) || Instant::now() >= deadline;
@@ -221,10 +223,15 @@ impl Team<'_> {
 }
 
 /// Reads until the answer is no error of the server. If it stays one, the next step says so.
-async fn warm_up(recorder: &Recorder<'_>, Session { mut browser, .. }: Session, deadline: Instant) {
+async fn warm_up(
+    recorder: &Recorder<'_>,
+    kind: &dyn Reads,
+    Session { mut browser, .. }: Session,
+    deadline: Instant,
+) {
     let workload = recorder.workload;
     // An id that no write has returned may be an error in itself.
-    let Some(action) = workload.kind.final_reads(workload, &Ledger::default()).pop() else { return };
+    let Some(action) = kind.final_reads(workload, &Ledger::default()).pop() else { return };
     recorder.prepare(&mut browser, &action);
     let request = recorder.first_request(&action);
 

@@ -163,6 +163,10 @@ fn without_ids(path: &str) -> String {
 }
 
 impl Trail {
+    pub(super) fn is_outage(&self) -> bool {
+        self.status.is_none_or(|status| status >= 500)
+    }
+
     /// A write is described by its own request, and a read by the one that has returned its result.
     fn of(exchange: &Exchange, is_write: bool, readable: Option<&str>, judgement: &Judgement) -> Self {
         let last = exchange.hops.len() - 1;

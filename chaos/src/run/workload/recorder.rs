@@ -13,7 +13,7 @@ use super::handling::{self, Handling};
 use super::inspect::{Case, Inspection, Inspector, Trail};
 use super::outcome::{Judgement, Objection};
 use super::session::Session;
-use crate::client::{Browser, Exchange, RequestTemplate, offload, one_line};
+use crate::client::{Browser, Exchange, RequestTemplate, Variables, offload, one_line};
 use crate::record::{ListSize, OperationRecord, Phase};
 use crate::run::explain;
 use crate::scenario::Workload;
@@ -42,6 +42,8 @@ pub(super) struct Log {
     pub(super) without_id: Violations,
     /// The error messages that the app shows on good pages too.
     pub(super) usual_messages: Arc<BTreeSet<String>>,
+    /// What `create` has saved for each key.
+    pub(super) saved: BTreeMap<u32, Variables>,
     /// Whether each target of a write's redirect has always meant success.
     targets: BTreeMap<String, bool>,
 }
@@ -116,12 +118,22 @@ impl<'a> Recorder<'a> {
         request.expect("invariant: clients choose among the requests of their workload")
     }
 
+    /// Gives a client the variables of a key.
+    pub(super) fn select_key(&self, browser: &mut Browser, key: u32) {
+        let keys = &self.workload.keys;
+        let text = if keys.is_empty() { self.inspector.values.text(key) } else { keys[key as usize].clone() };
+        browser.variables.insert("key".to_owned(), text);
+        if let Some(saved) = self.log.borrow().saved.get(&key) {
+            browser.variables.extend(saved.clone());
+        }
+    }
+
     /// Gives a client the variables of an action.
     pub(super) fn prepare(&self, browser: &mut Browser, action: &Action) {
-        let mut set = |name: &str, value: String| browser.variables.insert(name.to_owned(), value);
         if let Action::Write { key, .. } | Action::Read { key, .. } = action {
-            set("key", self.workload.keys[*key as usize].clone());
+            self.select_key(browser, *key);
         }
+        let mut set = |name: &str, value: String| browser.variables.insert(name.to_owned(), value);
         if let Action::Write { value, .. } | Action::Find { value, .. } = action {
             set("value", self.inspector.values.text(*value));
         }
@@ -141,17 +153,23 @@ impl<'a> Recorder<'a> {
         session.renew_if_ended(self).await;
         self.prepare(&mut session.browser, &action);
 
-        let observed = match action {
-            Action::List { .. } => self.list(&mut session.browser).await,
-            Action::Write { .. } | Action::Read { .. } | Action::Find { .. } => {
-                let template = self.template(&action);
-                let exchange = session.browser.send(template).await;
-                let (_, inspection) =
-                    self.inspect(&session.browser, template, exchange, Some(action.clone())).await;
-                Observed { action: self.with_result(action, &inspection.values), inspection, size: None }
-            }
-        };
+        if matches!(action, Action::List { .. }) {
+            let observed = self.list(&mut session.browser).await;
+            return self.conclude(session, observed);
+        }
+        let exchange = session.browser.send(self.template(&action)).await;
+        self.judge(session, action, exchange).await
+    }
 
+    /// Judges and records an action that is no list.
+    pub(super) async fn judge(&self, session: &mut Session, action: Action, exchange: Exchange) -> Performed {
+        let template = self.template(&action);
+        let (_, inspection) = self.inspect(&session.browser, template, exchange, Some(action.clone())).await;
+        let action = self.with_result(action, &inspection.values);
+        self.conclude(session, Observed { action, inspection, size: None })
+    }
+
+    pub(super) fn conclude(&self, session: &mut Session, observed: Observed) -> Performed {
         let Inspection { judgement, trail, .. } = &observed.inspection;
         session.has_ended |= judgement.suggests_login(&trail.text);
         self.record(&session.browser, observed)
@@ -227,6 +245,7 @@ impl<'a> Recorder<'a> {
             machine: None,
             served_from: None,
             hindered: false,
+            rejected: false,
         });
 
         let mut lookups = self.lookups.borrow_mut();

@@ -29,8 +29,8 @@ pub(super) struct SetupFailure {
 }
 
 impl SetupFailure {
-    fn is_outage(&self) -> bool {
-        self.inspection.trail.status.is_none_or(|status| status >= 500)
+    pub(super) fn is_outage(&self) -> bool {
+        self.inspection.trail.is_outage()
     }
 }
 
@@ -72,7 +72,8 @@ impl Session {
         }
     }
 
-    async fn send(
+    /// Sends a request that is no operation of the history, and keeps the variables that it saves.
+    pub(super) async fn send(
         &mut self,
         recorder: &Recorder<'_>,
         template: &RequestTemplate,

@@ -1,5 +1,6 @@
 //! Whole workloads against small apps on loopback. Each verdict is compared with the rows that the app has.
 
+mod claims;
 mod lists;
 mod logins;
 mod recovery;

@@ -5,6 +5,7 @@ use skein_faults::units::seconds;
 
 use super::{Judge, answer};
 use crate::record::{Answer, Cap, WorkloadRecord};
+use crate::workloads::Reads;
 
 /// A rule that a workload can expect.
 pub(super) struct Rule<'r> {
@@ -42,11 +43,11 @@ impl<'r> Rule<'r> {
 }
 
 impl<'r> Judge<'r> {
-    pub(super) fn rules(&self) -> Vec<Rule<'r>> {
+    pub(super) fn rules(&self, reading: &dyn Reads) -> Vec<Rule<'r>> {
         let WorkloadRecord { expect, analysis, kind, .. } = self.workload;
         let reads = self.reads().len();
         let mut rules = vec![
-            self.losses(),
+            self.losses(reading),
             self.duplicates(),
             Rule::new("no_refused_writes", expect.no_refused_writes, "no refused write is visible").counting(
                 &analysis.visible_refusals,
@@ -74,8 +75,8 @@ impl<'r> Judge<'r> {
         rules
     }
 
-    fn losses(&self) -> Rule<'r> {
-        let WorkloadRecord { expect, analysis, kind, cap, .. } = self.workload;
+    fn losses(&self, kind: &dyn Reads) -> Rule<'r> {
+        let WorkloadRecord { expect, analysis, cap, .. } = self.workload;
         let regions: String =
             analysis.lost_in.iter().map(|(region, count)| format!(", {count} in {region}")).collect();
         let missing = kind.describe_loss(self.writes(Outcome::Done).len()) + &regions;
