@@ -11,74 +11,20 @@ mod install;
 #[path = "../support/mod.rs"]
 mod support;
 
-use std::fs;
-use std::path::Path;
-use std::process::Command;
-use std::time::Duration;
+mod example;
+mod systems;
 
 use serde_json::Value;
 
-use crate::support::cluster::{TestEnvironment, json_string};
-use crate::support::process::run;
+use crate::example::Example;
+use crate::support::cluster::json_string;
 
-const TIMEOUT: Duration = Duration::from_secs(20 * 60);
 /// The time in which `explore` has to find a bug.
 const FINDING_MS: u64 = 5 * 60_000;
 
-/// A copy of an example, with its packages.
-struct Example {
-    environment: TestEnvironment,
-    scenario: String,
-}
-
 impl Example {
-    fn new(name: &str, scenario: &str) -> Self {
-        let environment = TestEnvironment::new();
-        let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("examples").join(name);
-        let copy = environment.path().join("example");
-        run(Command::new("cp").arg("-r").args([&source, &copy]), TIMEOUT).expect_success();
-        if let Ok(packages) = fs::read_to_string(copy.join("web/requirements.txt")) {
-            install::python_packages(&Vec::from_iter(packages.lines()), &copy.join("web/.venv")).unwrap();
-        }
-        Self { environment, scenario: fs::read_to_string(copy.join(scenario)).unwrap() }
-    }
-
-    /// Runs `skein chaos` with a scenario that has this text, and returns its JSON.
-    fn chaos(&self, args: &str, scenario: &str, exit_code: i32) -> Value {
-        let file = self.environment.path().join("example/test.toml");
-        fs::write(&file, scenario).unwrap();
-        let result = run(
-            self.environment.command().arg("chaos").args(args.split(' ')).arg(file).arg("--json"),
-            TIMEOUT,
-        );
-        let json: Value = serde_json::from_str(&result.stdout).expect(&result.stderr);
-        let verdicts = json.get("record").unwrap_or(&json["runs"][0]).get("verdicts").unwrap_or_default();
-        assert_eq!(result.status.code(), Some(exit_code), "{}\n{verdicts:#}", result.stderr);
-        json
-    }
-
-    /// Checks that a run breaks exactly the expectations with these words.
-    fn row(&self, title: &str, scenario: &str, expected: &[&str]) {
-        let json = self.chaos("run --seed 1", scenario, i32::from(!expected.is_empty()));
-        let findings = json["runs"][0]["verdicts"]["survived"].as_array().unwrap();
-        let line = |finding: &Value| {
-            format!("{}: {}", json_string(&finding["expected"]), json_string(&finding["observed"]))
-        };
-        let broken: Vec<String> =
-            findings.iter().filter(|finding| finding["held"] == false).map(line).collect();
-        eprintln!("{title} ({}): broken: {broken:?}", json_string(&findings[0]["observed"]));
-        assert!(
-            broken.len() == expected.len()
-                && broken.iter().zip(expected).all(|(line, words)| line.contains(words))
-        );
-    }
-
     fn with_bug(&self, bug: &str) -> String {
         self.scenario.replace("BUG = \"\"", &format!("BUG = {bug:?}"))
-    }
-
-    fn switched_on(&self) -> String {
-        self.scenario.replace("\"false\"", "\"true\"")
     }
 }
 

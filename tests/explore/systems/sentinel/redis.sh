@@ -8,13 +8,17 @@ address_in() {
   until getent ahostsv6 "$1.$FLY_APP_NAME.internal" | awk 'NR == 1 { print $1 }'; do sleep 0.1; done
 }
 
+# Sentinel elects no first primary. The ids of Machines are random, so all members choose the one with the lowest.
+draw_region() {
+  until dig +short TXT "vms.$FLY_APP_NAME.internal" | tr -d '"' | tr , '\n' | sort |
+    awk 'NR == 1 { region = $2 } END { if (NR != 3) exit 1; print region }'; do sleep 0.1; done
+}
+
 # Both programs record each failover in their files, so these are written only once. A Machine keeps its address.
 configure() {
-  local regions=(iad lhr nrt) members=() region member checksum primary
-  for region in "${regions[@]}"; do members+=("$(address_in "$region")"); done
-  # Sentinel elects no first primary. All members compute the same one from their addresses.
-  checksum=$(cksum <<< "${members[*]}")
-  primary=$(address_in "${FIRST_PRIMARY:-${regions[${checksum% *} % 3]}}")
+  local members=() region member primary
+  for region in iad lhr nrt; do members+=("$(address_in "$region")"); done
+  primary=$(address_in "${FIRST_PRIMARY:-$(draw_region)}")
 
   cat > server.conf <<END
 bind $FLY_PRIVATE_IP
