@@ -94,7 +94,7 @@ test-servers:
 test-scenarios:
     cargo run --locked -- chaos run all
 
-# The checks of histories against PostgreSQL and etcd, and `skein chaos explore` against five bugs and 20 seeds without any.
+# Workloads against PostgreSQL and etcd, and `skein chaos explore` against Sentinel, Patroni, a coupon and five bugs. Needs `.ci/install full`.
 test-explore *names:
     cargo test --workspace --locked --test explore -- --nocapture "$@"
 

@@ -79,3 +79,12 @@ impl Example {
         self.scenario.replace("\"false\"", "\"true\"")
     }
 }
+
+/// Prints the rows of the plan of a search, and returns them.
+pub(crate) fn print_plan<'j>(title: &str, json: &'j Value) -> &'j [Value] {
+    let plan = json["plan"].as_array().unwrap();
+    for row in plan {
+        eprintln!("{title}: {}: {}", json_string(&row["fault"]), json_string(&row["status"]));
+    }
+    plan
+}

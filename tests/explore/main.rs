@@ -16,8 +16,9 @@ mod systems;
 
 use serde_json::Value;
 
-use crate::example::Example;
+use crate::example::{Example, print_plan};
 use crate::support::cluster::json_string;
+use crate::support::{run_alone, run_beside_one_other};
 
 /// The time in which `explore` has to find a bug.
 const FINDING_MS: u64 = 5 * 60_000;
@@ -56,6 +57,7 @@ fn system_etcd_is_linearizable_unless_its_reads_are_serializable() {
 
 /// `symptoms` has words of the expectations that the bug can break first.
 fn find(bug: &str, symptoms: &[&str]) {
+    run_beside_one_other();
     let orders = Example::new("orders", "guarantees.toml");
     let json = orders.chaos("explore --seed 1", &orders.with_bug(bug), 1);
     let failure = &json["failure"];
@@ -129,24 +131,31 @@ fn bug_of_never_reconnecting_is_found() {
     find("no-reconnect", &["after healing"]);
 }
 
-/// Each seed has one run without faults and one with five.
-fn survive(seeds: std::ops::RangeInclusive<u32>) {
+/// The seconds under faults per minute, from the start of the first random schedule to the end of the last.
+fn pace_of_random_schedules(json: &Value) -> (usize, u64) {
+    let trials = json["trials"].as_array().unwrap().iter();
+    let random = Vec::from_iter(trials.filter(|trial| trial["purpose"] == "random"));
+    let times = |key| random.iter().map(move |trial| trial[key].as_u64().unwrap());
+    let end_ms = times("began_ms").zip(times("took_ms")).map(|(began, took)| began + took).max().unwrap();
+    (random.len(), times("under_faults_ms").sum::<u64>() * 60 / (end_ms - times("began_ms").min().unwrap()))
+}
+
+#[test]
+fn app_without_bugs_survives_the_whole_plan_and_20_random_schedules() {
+    run_alone();
     let orders = Example::new("orders", "guarantees.toml");
-    for seed in seeds {
-        let json = orders.chaos(&format!("explore --for 1s --seed {seed}"), &orders.scenario, 0);
-        eprintln!(
-            "no bug, seed {seed}: no alarm; {} of {} faults confirmed",
-            json["faults_confirmed"], json["faults_injected"]
-        );
-    }
-}
 
-#[test]
-fn app_without_bugs_survives_seeds_1_to_10() {
-    survive(1..=10);
-}
+    let json = orders.chaos("explore --seed 1 --random 20", &orders.scenario, 0);
 
-#[test]
-fn app_without_bugs_survives_seeds_11_to_20() {
-    survive(11..=20);
+    let plan = print_plan("no bug", &json);
+    let (schedules, pace) = pace_of_random_schedules(&json);
+    eprintln!(
+        "no bug: {} jobs, {} of {} faults confirmed; {schedules} random schedules with {pace} s under faults per minute",
+        json["jobs"], json["faults_confirmed"], json["faults_injected"]
+    );
+    assert!(plan.iter().all(|row| row["status"] == "passed" || row["status"] == "no_effect"));
+    assert!(
+        plan.iter().any(|row| row["fault"] == "partition iad everyone for 45s" && row["status"] == "passed")
+    );
+    assert!(schedules == 20 && json["jobs"].as_u64() > Some(1), "{}", json["jobs_reason"]);
 }

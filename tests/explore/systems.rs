@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use crate::example::{Example, TIMEOUT};
+use crate::example::{Example, TIMEOUT, print_plan};
 use crate::support::cluster::json_string;
-use crate::support::now;
 use crate::support::process::{ChildGuard, signal};
+use crate::support::{now, run_alone, run_beside_one_other};
 
 const PARTITION: &str = "[[fault]]\nat = '2s'\nfor = '45s'\ninject = 'partition lhr'";
 const CRASH: &str = "[[fault]]\nat = '5s'\ninject = 'crash db'";
@@ -21,14 +21,6 @@ fn system(name: &str) -> Example {
 /// Makes London the first primary, and cuts it off.
 fn with_isolated_primary(scenario: &str) -> String {
     scenario.replace("FIRST_PRIMARY = \"\"", "FIRST_PRIMARY = \"lhr\"") + PARTITION
-}
-
-fn print_plan<'j>(title: &str, json: &'j Value) -> &'j [Value] {
-    let plan = json["plan"].as_array().unwrap();
-    for row in plan {
-        eprintln!("{title}: {}: {}", json_string(&row["fault"]), json_string(&row["status"]));
-    }
-    plan
 }
 
 /// Checks that a search has broken the expectation `id` in time, and returns its failure.
@@ -95,6 +87,7 @@ fn sentinel_with_wait_keeps_writes_in_a_partition() {
 
 #[test]
 fn search_finds_the_loss_of_sentinel_and_shrinks_it_to_one_fault() {
+    run_beside_one_other();
     let sentinel = system("sentinel");
     let json = sentinel.chaos("explore", &sentinel.scenario, 1);
 
@@ -105,6 +98,7 @@ fn search_finds_the_loss_of_sentinel_and_shrinks_it_to_one_fault() {
 
 #[test]
 fn search_passes_sentinel_with_wait() {
+    run_beside_one_other();
     assert_safe_setting_passes_the_plan("sentinel");
 }
 
@@ -122,12 +116,14 @@ fn patroni_in_strict_mode_keeps_writes_in_a_partition() {
 
 #[test]
 fn search_finds_the_loss_of_patroni() {
+    run_alone();
     let json = explore_without_shrinking(&system("patroni"));
     assert_found("patroni", &json, "workload.payments.no_lost_writes", 400);
 }
 
 #[test]
 fn search_passes_patroni_in_strict_mode() {
+    run_alone();
     assert_safe_setting_passes_the_plan("patroni");
 }
 
@@ -145,6 +141,7 @@ fn coupon_is_spent_once_with_a_conditional_update() {
 
 #[test]
 fn search_finds_the_coupon_that_is_spent_twice() {
+    run_beside_one_other();
     let coupon = system("coupon");
     let json = coupon.chaos("explore", &coupon.scenario, 1);
 
@@ -154,5 +151,6 @@ fn search_finds_the_coupon_that_is_spent_twice() {
 
 #[test]
 fn search_passes_the_conditional_update() {
+    run_beside_one_other();
     assert_safe_setting_passes_the_plan("coupon");
 }

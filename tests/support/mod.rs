@@ -23,7 +23,7 @@ use std::time::Duration;
 
 pub(crate) use cluster::Cluster;
 pub(crate) use http::{Reply, Request};
-pub(crate) use load::{run_alone, run_beside_others, run_with_load};
+pub(crate) use load::{run_alone, run_beside_one_other, run_beside_others, run_with_load};
 pub(crate) use skein_testing::skipped;
 
 /// The deadline for conditions that normally hold within a second on an idle host.
