@@ -46,7 +46,7 @@ enum ChaosCommand {
         \x20 dns NODE dead                     the DNS servers for public names do not answer it\n\
         \x20 dns NODE slow 2s                  they answer it later\n\
         \x20 poison NODE                       it publishes a gossip value that nobody can read\n\n\
-        \x20 crash MACHINE|APP [REGION]        SIGKILL to the process\n\
+        \x20 crash MACHINE|APP [REGION]        SIGKILL to the process; with --for, it stays down so long\n\
         \x20 hang MACHINE|APP [REGION]         the processes stand still\n\
         \x20 slow MACHINE|APP [REGION] 90%     the processes stand still for so much of the time\n\
         \x20 fail-checks MACHINE|APP [REGION]  all health checks fail\n\
@@ -61,8 +61,9 @@ enum ChaosCommand {
         \x20 reset PLACE PLACE                 breaks the TCP connections between Machines; with --for, new ones too\n\
         \x20 refuse PLACE PLACE                refuses new TCP connections between Machines\n\n\
         NODE is a node, a region, `random`, or `leader` for the node that leads the cluster store.\n\
-        PLACE is a NODE, `everyone`, an app, a Machine, or `outside` for all hosts outside the cluster.\n\
-        db@lhr, db@lhr-1 and db@random narrow an app. Commas make a list: partition iad,lhr nrt")]
+        PLACE is a NODE, `everyone`, an app, a Machine, a host such as api.example.com or 192.0.2.1, or `outside` for all hosts.\n\
+        db/replica is a process group. db@lhr, db@lhr-1, db@2 and db@random narrow an app or a group.\n\
+        db:5432 and api.example.com:443 are one port. Commas make a list: partition iad,lhr nrt")]
     Inject(InjectArgs),
     /// Lists scenarios and active faults
     #[command(visible_alias = "ls")]

@@ -21,6 +21,8 @@ pub(crate) struct App {
     pub(crate) config: PathBuf,
     /// Whether it has a service on port 80.
     pub(crate) serves_http: bool,
+    /// The names of its process groups.
+    pub(crate) groups: Vec<String>,
     pub(super) primary: Option<RegionCode>,
     pub(crate) secrets: BTreeMap<String, String>,
 }
@@ -29,6 +31,7 @@ impl App {
     /// Reads and checks a `fly.toml`.
     pub(crate) fn read(path: &Path) -> anyhow::Result<Self> {
         let file = config::load_valid(path)?;
+        let groups = file.groups().into_iter().map(str::to_owned).collect();
         let name = file
             .app
             .with_context(|| format!("{} names no app; write app = \"…\" at its top", path.display()))?;
@@ -37,6 +40,7 @@ impl App {
             name: name.parse()?,
             config: path.to_owned(),
             serves_http: file.http_service.is_some() || ports.any(|port| port.port == Some(80)),
+            groups,
             primary: file.primary_region.as_deref().map(str::parse).transpose()?,
             secrets: BTreeMap::new(),
         })

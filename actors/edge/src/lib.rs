@@ -34,7 +34,7 @@ pub use shared::certificates::Certificates;
 pub use shared::config::EdgeConfig;
 pub use shared::follow_ups::{EndedRequest, FollowUps, Recording};
 pub use shared::http2::Http2Limits;
-pub use shared::machine_network::MachineNetwork;
+pub use shared::machine_network::{FaultHold, MachineNetwork};
 pub use shared::starts::MachineStarter;
 pub use shared::tickets::TicketSecret;
 pub use shared::trace::{OpenSpan, method_names};

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use skein_cluster::local::{LocalMachine, Upstream};
 use skein_cluster::{BoxFuture, LocalReader};
-use skein_edge::MachineNetwork;
+use skein_edge::{FaultHold, MachineNetwork};
 use skein_model::machine::MachineState;
 use skein_model::sixpn::{FlowAddresses, PrivateAddress};
 use skein_model::udp::ServiceDatagram;
@@ -43,17 +43,13 @@ impl MachineNetwork for RoutedMachines {
         })
     }
 
-    fn on_connection_routed(&self, connection: FlowAddresses, target: MachineId) {
+    fn on_connection_routed(&self, connection: FlowAddresses, target: MachineId) -> Option<FaultHold> {
         // A later fault applies to this connection too.
-        if self.allows_faults {
-            self.router.on_proxied(connection, target);
-        }
+        if self.allows_faults { self.router.on_proxied(connection, target) } else { None }
     }
 
-    fn on_request_routed(&self, connection: FlowAddresses, target: MachineId) {
-        if self.router.has_faults() {
-            self.router.on_proxied(connection, target);
-        }
+    fn on_request_routed(&self, connection: FlowAddresses, target: MachineId) -> Option<FaultHold> {
+        if self.router.has_faults() { self.router.on_proxied(connection, target) } else { None }
     }
 
     fn deliver(

@@ -7,34 +7,34 @@ mod calls;
 mod decider;
 mod dependencies;
 mod effects;
+mod proxied;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::net::{IpAddr, SocketAddr};
-use std::num::NonZeroUsize;
+use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use lru::LruCache;
 use skein_clock as clock;
 use skein_cluster::interface::Interface;
 use skein_cluster::metrics::Families;
-use skein_cluster::packet_batch;
+use skein_cluster::{BoxFuture, packet_batch};
 use skein_entropy::Entropy;
 use skein_events::now_us;
 use skein_model::MachineId;
-use skein_model::app_faults::{AppEffect, AppFault, Party};
+use skein_model::app_faults::{AppEffect, AppFault, Clearance, Endpoint, Party};
 use skein_model::dependency_use::DependencyUse;
 use skein_model::event::{Dependency, Period};
 use skein_model::sixpn::{self, FlowAddresses, PrivateAddress};
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 
 use self::calls::Calls;
 pub(crate) use self::decider::Direction;
 use self::decider::{Decider, Decision, Passage, PendingReset};
 use self::dependencies::Dependencies;
 use self::effects::Effect;
+use self::proxied::{Choice, Connection, ProxiedConnections, connection_of};
 use crate::delivery::Delivery;
 use crate::outcome::Outcome;
 use crate::outside::OutsideNetwork;
@@ -43,8 +43,6 @@ use crate::packets::summary::{Segment, Summary};
 
 /// The most bytes that are held back. Further packets are dropped, as in a router with a full queue.
 const MAX_HELD_BYTES: usize = 64 << 20;
-/// The most connections through the proxy whose Machine is remembered.
-const MAX_PROXIED: NonZeroUsize = NonZeroUsize::new(65_536).unwrap();
 /// How often, and with which pause, a Machine is prompted to send on a connection that has to be reset. Linux answers
 /// one stray segment of a connection in 500 ms (`tcp_invalid_ratelimit`).
 const PROMPTS: u32 = 30;
@@ -58,6 +56,8 @@ pub(crate) struct AppFaults {
     /// Packets lock it only while a fault is active.
     traffic: Mutex<FaultyTraffic>,
     next_due_changed: Notify,
+    /// Changes when the last fault is healed.
+    healed: watch::Sender<()>,
 }
 
 struct FaultyTraffic {
@@ -65,17 +65,12 @@ struct FaultyTraffic {
     calls: Calls,
     dependencies: Dependencies,
     entropy: Entropy,
-    /// The Machine that the proxy has last chosen for a connection. `None` for one that was opened during a fault, until
-    /// the proxy has chosen.
-    proxied: LruCache<ProxiedConnection, Option<MachineId>>,
+    proxied: ProxiedConnections,
     /// By the time at which they are due, and then in the order of their arrival.
     held: BTreeMap<(Instant, u64), HeldPacket>,
     held_bytes: usize,
     arrivals: u64,
 }
-
-/// The calling Machine, its port, and the address of the proxy.
-type ProxiedConnection = (PrivateAddress, u16, SocketAddr);
 
 struct HeldPacket {
     machine: PrivateAddress,
@@ -85,15 +80,12 @@ struct HeldPacket {
 
 impl AppFaults {
     pub(crate) fn new(delivery: Arc<Delivery>, outside: Arc<dyn OutsideNetwork>) -> Self {
-        let mut proxied = LruCache::unbounded();
-        // `LruCache::new` would allocate all entries at once.
-        proxied.resize(MAX_PROXIED);
         let traffic = FaultyTraffic {
             decider: Decider::default(),
             calls: Calls::default(),
             dependencies: Dependencies::default(),
             entropy: Entropy::default(),
-            proxied,
+            proxied: ProxiedConnections::new(),
             held: BTreeMap::new(),
             held_bytes: 0,
             arrivals: 0,
@@ -104,6 +96,7 @@ impl AppFaults {
             outside,
             traffic: Mutex::new(traffic),
             next_due_changed: Notify::new(),
+            healed: watch::Sender::new(()),
         }
     }
 
@@ -151,8 +144,13 @@ impl AppFaults {
 
     /// Replaces the faults. Returns when the new ones have reset the connections that they break.
     pub(crate) async fn set(&self, faults: Vec<AppFault>) -> io::Result<()> {
+        self.abandon_closed_connections().await?;
         let mut new = {
             let mut traffic = self.lock();
+            traffic.proxied.release(&faults);
+            if faults.is_empty() {
+                self.healed.send_replace(());
+            }
             let new = traffic.decider.set(faults);
             self.update_activity(&traffic);
             new
@@ -174,6 +172,38 @@ impl AppFaults {
         Ok(())
     }
 
+    /// Abandons the held requests whose callers have closed without a packet: a kernel keeps its FIN back while earlier
+    /// data is not acknowledged.
+    async fn abandon_closed_connections(&self) -> io::Result<()> {
+        let held = self.lock().proxied.held_and_established();
+        let mut closed = BTreeSet::from_iter(held);
+        // A listing can skip a connection while others close, so there is a second one.
+        for (machine, interface) in (0..2).flat_map(|_| self.delivery.interfaces()) {
+            if closed.iter().any(|(caller, _)| *caller == machine) {
+                for addresses in self.open_connections(machine, interface).await? {
+                    closed.remove(&connection_of(machine, addresses));
+                }
+            }
+        }
+
+        let mut traffic = self.lock();
+        for connection in &closed {
+            traffic.proxied.abandon(connection);
+        }
+        Ok(())
+    }
+
+    async fn open_connections(
+        &self,
+        machine: PrivateAddress,
+        interface: Arc<Interface>,
+    ) -> io::Result<Vec<FlowAddresses>> {
+        let listed = interface.connections.list().await;
+        drop(interface);
+        // The Machine may have stopped in the meantime.
+        if self.delivery.is_attached(machine) { listed } else { Ok(Vec::new()) }
+    }
+
     /// Marks the open connections of a Machine that `faults` reset.
     async fn mark_connections(
         &self,
@@ -181,15 +211,10 @@ impl AppFaults {
         interface: Arc<Interface>,
         faults: &[AppFault],
     ) -> io::Result<()> {
-        let listed = interface.connections.list().await;
-        drop(interface);
-        // The Machine has stopped in the meantime.
-        if !self.delivery.is_attached(machine) {
-            return Ok(());
-        }
+        let listed = self.open_connections(machine, interface).await?;
         let mut traffic = self.lock();
-        for connection in listed? {
-            let Some((own, other)) = self.parties(&mut traffic, machine, connection) else { continue };
+        for connection in listed {
+            let Some((own, other)) = self.endpoints(&mut traffic, (machine, connection)) else { continue };
             if let Some(fault) = faults.iter().find(|fault| fault.resets_at(&own, &other)) {
                 let reset = PendingReset { fault: fault.id, effect: Some(Effect::Reset) };
                 traffic.decider.resets.insert((machine, connection), reset);
@@ -217,45 +242,76 @@ impl AppFaults {
             .answer(machine, reply::stray_segment(connection.to, connection.from, fastrand::u32(..)));
     }
 
-    /// Notes the Machine that the proxy has chosen for a connection of another one. A fault that refuses connections to
-    /// only some Machines of an app can act only now, with a reset.
-    pub(crate) fn on_proxied(&self, mut connection: FlowAddresses, target: MachineId) {
-        let Some(machine) = sixpn::private_address(connection.from.ip()) else { return };
-        let mut traffic = self.lock();
-        let before = traffic.proxied.put((machine, connection.from.port(), connection.to), Some(target));
-        if traffic.dependencies.is_recording()
-            && let Some((own, other)) = self.parties(&mut traffic, machine, connection)
-        {
-            traffic.dependencies.add(&own, &other, connection.to, true);
+    /// Notes the Machine that the proxy has chosen for a connection of another one, and applies the faults that the
+    /// packets have missed. If there are any, the proxy has to wait for the returned future.
+    pub(crate) fn on_proxied(
+        &self,
+        addresses: FlowAddresses,
+        target: MachineId,
+    ) -> Option<BoxFuture<'static, Clearance>> {
+        let connection = connection_of(sixpn::private_address(addresses.from.ip())?, addresses);
+        let traffic = &mut *self.lock();
+        let before = if self.is_active() { self.endpoints(traffic, connection) } else { None };
+        let handshake_faults = traffic.proxied.on_chosen(connection, target);
+        let (_, assumed) = before?;
+        let (caller, chosen) = self.endpoints(traffic, connection)?;
+
+        traffic.dependencies.expire(clock::monotonic_ms());
+        traffic.dependencies.add(&caller.party, &chosen.party, addresses.to, true);
+        self.apply_missed(traffic, connection, Choice { caller, assumed, chosen, handshake_faults })
+    }
+
+    fn apply_missed(
+        &self,
+        traffic: &mut FaultyTraffic,
+        connection: Connection,
+        choice: Choice,
+    ) -> Option<BoxFuture<'static, Clearance>> {
+        let FaultyTraffic { decider, proxied, entropy, .. } = traffic;
+        let (machine, addresses) = connection;
+        let abandoned = || Some(Box::pin(std::future::ready(Clearance::Abandon)) as _);
+        if decider.resets.contains_key(&connection) {
+            return abandoned();
         }
-        if before == Some(None)
-            && let Some((own, other)) = self.parties(&mut traffic, machine, connection)
-            && let Some(fault) = traffic.decider.find(AppEffect::Refuse, &own, &other)
-        {
-            // The proxy knows every Machine by its IPv6 address.
-            if connection.to.is_ipv4() {
-                connection.from.set_ip(IpAddr::V4(sixpn::GLOBAL_SERVICES.0));
+        if let Some((fault, effect)) = choice.reset_by(&decider.faults) {
+            decider.effects.count(fault, effect);
+            decider.resets.insert(connection, PendingReset { fault, effect: None });
+            self.prompt(machine, addresses);
+            return abandoned();
+        }
+
+        let mut delay = Duration::ZERO;
+        for fault in &decider.faults {
+            let missed = choice.missed_delay(fault, entropy);
+            if !missed.is_zero() {
+                decider.effects.count(fault.id, Effect::Delayed);
+                delay += missed;
             }
-            let reset = PendingReset { fault, effect: Some(Effect::Refused) };
-            traffic.decider.resets.insert((machine, connection), reset);
-            self.prompt(machine, connection);
         }
+        let Some(fault) = choice.cut_by(&decider.faults) else {
+            return (!delay.is_zero()).then(|| Box::pin(proceed_after(delay, self.healed.subscribe())) as _);
+        };
+
+        decider.effects.count(fault, Effect::Dropped);
+        let Some(mut clearance) = proxied.hold(connection, choice) else { return abandoned() };
+        Some(Box::pin(async move {
+            // The sender is dropped without a value only when the node shuts down.
+            let cleared = clearance.wait_for(Option::is_some).await.ok().and_then(|cleared| *cleared);
+            cleared.unwrap_or(Clearance::Abandon)
+        }))
     }
 
     /// The Machine and the other end of its connection.
-    fn parties(
-        &self,
-        traffic: &mut FaultyTraffic,
-        machine: PrivateAddress,
-        connection: FlowAddresses,
-    ) -> Option<(Party, Party)> {
+    fn endpoints(&self, traffic: &mut FaultyTraffic, connection: Connection) -> Option<(Endpoint, Endpoint)> {
         let cluster_view = self.outside.cluster_view();
-        let here = self.delivery.here;
-        let target =
-            traffic.proxied.get(&(machine, connection.from.port(), connection.to)).copied().flatten();
-        let names_of = |address| self.outside.names_of(address);
-        let own = Party::at(&cluster_view, here, machine.address().into(), None, names_of)?;
-        Some((own, Party::at(&cluster_view, here, connection.to.ip(), target, names_of)?))
+        let at = |address: SocketAddr, target| {
+            let names_of = |ip| self.outside.names_of(ip);
+            let party = Party::at(&cluster_view, self.delivery.here, address.ip(), target, names_of)?;
+            Some(Endpoint { party, port: address.port() })
+        };
+        let (machine, addresses @ FlowAddresses { from, to }) = connection;
+        let own = at((machine.address(), from.port()).into(), None)?;
+        Some((own, at(to, traffic.proxied.target(&connection_of(machine, addresses)))?))
     }
 
     fn passage(
@@ -270,10 +326,12 @@ impl AppFaults {
             Direction::Sent => addresses,
             Direction::Received => FlowAddresses { from: addresses.to, to: addresses.from },
         };
-        if segment == Some(Segment::Opens) && self.outside.is_proxied(addresses.to.ip()) {
-            traffic.proxied.put((machine, connection.from.port(), connection.to), None);
+        if let Some(segment) = segment
+            && self.outside.is_proxied(addresses.to.ip())
+        {
+            traffic.proxied.on_sent(connection_of(machine, connection), segment, &traffic.decider.faults);
         }
-        let (own, other) = self.parties(traffic, machine, connection)?;
+        let (own, other) = self.endpoints(traffic, (machine, connection))?;
         let (sender, receiver) = if direction == Direction::Sent { (own, other) } else { (other, own) };
         Some(Passage { machine, direction, connection, sender, receiver, segment, size: bytes.len() })
     }
@@ -300,6 +358,7 @@ impl AppFaults {
             }
             Decision::Refuse => self.delivery.answer(machine, reply::reset(bytes)),
             Decision::Reset => {
+                traffic.proxied.abandon(&connection_of(machine, passage.connection));
                 self.record_call(traffic, &Passage { segment: Some(Segment::Resets), ..passage });
                 self.delivery.answer(machine, reply::reset(bytes));
                 if let Some(bytes) = reply::reset_instead(bytes) {
@@ -384,4 +443,10 @@ impl AppFaults {
     pub(crate) fn add_metrics(&self, families: &mut Families) {
         self.lock().decider.effects.add_metrics(families, clock::now());
     }
+}
+
+/// Like a held packet, a delayed request goes on when all faults are healed.
+async fn proceed_after(delay: Duration, mut healed: watch::Receiver<()>) -> Clearance {
+    let _healed_or_due = tokio::time::timeout(delay, healed.changed()).await;
+    Clearance::Proceed
 }

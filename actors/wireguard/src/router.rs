@@ -11,9 +11,10 @@ use std::{fmt, io};
 
 use ractor::ActorRef;
 use skein_clock as clock;
+use skein_cluster::BoxFuture;
 use skein_cluster::interface::{Interface, TcpFrame};
 use skein_cluster::metrics::Families;
-use skein_model::app_faults::AppFault;
+use skein_model::app_faults::{AppFault, Clearance};
 use skein_model::dependency_use::DependencyUse;
 use skein_model::event::{Dependency, Period};
 use skein_model::policy::{Direction, RuleRef, Transport};
@@ -212,9 +213,14 @@ impl PacketRouter {
         self.0.faults.is_active()
     }
 
-    /// Tells the faults between apps to which Machine the proxy leads a connection of another Machine.
-    pub fn on_proxied(&self, connection: FlowAddresses, target: MachineId) {
-        self.0.faults.on_proxied(connection, target);
+    /// Tells the faults between apps to which Machine the proxy leads a connection of another Machine. If a fault
+    /// acts on this choice, the proxy has to wait for the returned future before it sends anything.
+    pub fn on_proxied(
+        &self,
+        connection: FlowAddresses,
+        target: MachineId,
+    ) -> Option<BoxFuture<'static, Clearance>> {
+        self.0.faults.on_proxied(connection, target)
     }
 
     /// Ends the connections of a Machine of this node to other hosts.

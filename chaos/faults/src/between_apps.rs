@@ -1,6 +1,6 @@
 //! Resolves the two sides of a fault in the private network, for the families of links and of connections.
 
-use skein_model::app_faults::{AppEffect, AppFault, Selector};
+use skein_model::app_faults::{AppEffect, AppFault, HostFilter, Selector};
 use skein_model::isolation::Isolation;
 use skein_model::random::Seed;
 use skein_testbed::Testbed;
@@ -25,7 +25,7 @@ impl BetweenApps<'_> {
     pub(crate) async fn resolve(self, testbed: &Testbed, rng: &mut Seed) -> Result<Resolution, ChaosError> {
         let Self { from, to, one_way, effect, caveat } = self;
         let inventory = lookup::inventory(testbed).await?;
-        let app_fault = AppFault {
+        let mut app_fault = AppFault {
             id: 0,
             from: inventory.side(from, rng)?,
             to: inventory.side(to, rng)?,
@@ -36,6 +36,12 @@ impl BetweenApps<'_> {
 
         if testbed.isolation() == Isolation::Portable {
             return Err(ChaosError::Portable);
+        }
+
+        for selector in app_fault.from.iter_mut().chain(&mut app_fault.to) {
+            if let Selector::Hosts(HostFilter { name: Some(name), addresses, .. }) = selector {
+                *addresses = lookup::addresses(name).await?;
+            }
         }
         Ok(Resolution { machines: Vec::new(), app_faults: vec![app_fault], warning })
     }
@@ -51,7 +57,7 @@ fn check_sides(
     let first = inventory.members(&fault.from, &fault.to);
     let second = inventory.members(&fault.to, &fault.from);
     for (place, side, members) in [(from, &fault.from, &first), (to, &fault.to, &second)] {
-        if members.is_empty() && !side.contains(&Selector::Outside) {
+        if members.is_empty() && !side.iter().any(Selector::is_outside) {
             return Ok(Some(format!("{place} has no Machine now")));
         }
     }
@@ -61,7 +67,7 @@ fn check_sides(
     if let Some(caveat) = caveat {
         return Ok(Some(caveat.to_owned()));
     }
-    if fault.from.contains(&Selector::Outside) || fault.to.contains(&Selector::Outside) {
+    if fault.from.iter().chain(&fault.to).any(Selector::is_outside) {
         return Ok(None);
     }
     if first.len() == 1 && first == second {

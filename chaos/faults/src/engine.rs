@@ -166,6 +166,7 @@ impl Faults {
     pub async fn inject(&self, inject: InjectJson) -> Result<ActiveJson, ChaosError> {
         let InjectJson { fault, for_ms, seed } = inject;
         let fault = if for_ms.is_some() { fault.lasting() } else { fault };
+        fault.check_places()?;
         if let Some(problem) = fault.problem() {
             return Err(ChaosError::Invalid(problem));
         }

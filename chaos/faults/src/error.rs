@@ -5,6 +5,7 @@ use skein_model::NodeName;
 use skein_testbed::TestbedError;
 
 use crate::place::UnknownPlace;
+use crate::place_word::InvalidPlace;
 
 /// The reason why a fault cannot be injected or healed.
 #[derive(Debug, thiserror::Error)]
@@ -15,6 +16,12 @@ pub enum ChaosError {
     /// The cluster has no such node or region.
     #[error(transparent)]
     Place(#[from] UnknownPlace),
+    #[error(transparent)]
+    InvalidPlace(#[from] InvalidPlace),
+    #[error(
+        "{name} can't be a place: {reason}; write the name that the app uses, its IP address, or `outside` for all hosts"
+    )]
+    UnusableHost { name: String, reason: String },
     /// The cluster has no Machine, app or host name to which the fault applies.
     #[error("{0}")]
     NoTarget(String),
@@ -63,7 +70,13 @@ impl ChaosError {
     /// Returns the HTTP status for the API's response.
     pub fn status(&self) -> u16 {
         match self {
-            Self::Invalid(_) | Self::Place(_) | Self::NoTarget(_) | Self::Portable | Self::BothOutside => 422,
+            Self::Invalid(_)
+            | Self::Place(_)
+            | Self::InvalidPlace(_)
+            | Self::UnusableHost { .. }
+            | Self::NoTarget(_)
+            | Self::Portable
+            | Self::BothOutside => 422,
             Self::NoLeader | Self::NoNode => 409,
             Self::Node(error) => error.status(),
             Self::Apply { .. } => 502,

@@ -16,6 +16,7 @@ use crate::kinds::link::{AppLink, Link};
 use crate::kinds::machine::Machine;
 use crate::kinds::node::{self, Node};
 use crate::place::{self, Place};
+use crate::place_word::{self, InvalidPlace, PlaceWord};
 
 /// Each `node` is a list with commas of nodes, regions, `leader` and `random`. An injected fault has only nodes there.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -78,7 +79,7 @@ impl Fault {
         !matches!(self, Self::Link(_)) || !places.iter().all(|place| place.has_only_nodes(nodes))
     }
 
-    /// The fault as it is if it has a duration: `reset` then goes on.
+    /// The fault as it is if it has a duration: `reset` then goes on, and the Machines of `crash` stay down.
     #[must_use]
     pub fn lasting(mut self) -> Self {
         self.family_mut().make_lasting();
@@ -106,6 +107,15 @@ impl Fault {
     /// from the API and from files are checked with this.
     pub fn problem(&self) -> Option<&'static str> {
         self.family().problem()
+    }
+
+    /// Checks the syntax of the words that select Machines and hosts.
+    pub(crate) fn check_places(&self) -> Result<(), InvalidPlace> {
+        if let Self::Machine(Machine { machine, place, .. }) = self {
+            return place_word::check_machines(machine, place.as_deref());
+        }
+        let mut words = self.places().into_iter().flatten().flat_map(Place::words);
+        words.try_for_each(|word| PlaceWord::parse(word).map(drop))
     }
 
     pub(crate) fn family(&self) -> &dyn Family {

@@ -3,13 +3,14 @@
 use std::collections::BTreeSet;
 
 use skein_api_client::{CallError, Client};
-use skein_model::app_faults::{MachineFilter, MachineIdentity, Selector};
+use skein_model::app_faults::{HostFilter, MachineFilter, MachineIdentity, Selector};
 use skein_model::machine::MachineState;
 use skein_model::{NetworkId, NodeName, NodeNumber, Random};
 use skein_testbed::NodeSpec;
 
 use crate::error::ChaosError;
-use crate::place::{self, EVERYONE, OUTSIDE, Place, RANDOM, UnknownPlace};
+use crate::place::{self, EVERYONE, Place, RANDOM, UnknownPlace};
+use crate::place_word::{OUTSIDE_FORMS, PlaceWord, Subject};
 
 /// `iad@all` is the app `iad`, where that word alone is a region.
 pub const ALL: &str = "all";
@@ -155,42 +156,68 @@ impl Inventory {
     pub(crate) fn side(&self, place: &mut Place, rng: &mut impl Random) -> Result<Vec<Selector>, ChaosError> {
         let mut words = Vec::new();
         for word in place.words() {
-            words.push(match place::split_narrowing(word) {
-                (app, Some(within)) if place::leaves_choice(within) => {
-                    format!("{app}@{}", self.machines(app, Some(within), rng)?[0].identity.id)
-                }
-                _ => word.to_owned(),
-            });
+            let PlaceWord { subject, port } = PlaceWord::parse(word)?;
+            if let Subject::Named { name, within: Some(within) } = subject
+                && place::leaves_choice(within)
+            {
+                let id = self.machines(name, Some(within), rng)?[0].identity.id;
+                words.push(format!("{name}@{id}{}", port.map(|port| format!(":{port}")).unwrap_or_default()));
+            } else {
+                words.push(word.to_owned());
+            }
         }
         *place = words.join(",").into();
         words.iter().map(|word| self.selector(word)).collect()
     }
 
+    /// The selector of a host name has no addresses yet.
     fn selector(&self, word: &str) -> Result<Selector, ChaosError> {
-        let unknown = |word: &str| {
-            let nodes: Vec<NodeSpec> = self.nodes.iter().map(|(_, node)| node.clone()).collect();
-            ChaosError::no_target(
-                format_args!("{}", UnknownPlace::new(word, &nodes)),
-                self.apps(),
-                "apps with Machines",
-            )
+        let PlaceWord { subject, port } = PlaceWord::parse(word)?;
+        let hosts = |name, addresses| Selector::Hosts(HostFilter { name, addresses, port });
+        Ok(match subject {
+            // Nodes of earlier versions know only this form.
+            Subject::Outside if port.is_none() => Selector::Outside,
+            Subject::Outside => hosts(None, Vec::new()),
+            Subject::Host(name) => hosts(Some(name), Vec::new()),
+            Subject::Address(address) => hosts(None, vec![address]),
+            Subject::Named { name: EVERYONE, within: None } => Selector::Others,
+            Subject::Named { name, within } => {
+                // A node or a region is a whole word, so `iad:80` is the port of an app.
+                let filter = self.location(word).map_or_else(|| self.filter(name, within), Ok)?;
+                Selector::Machines(MachineFilter { port, ..filter })
+            }
+        })
+    }
+
+    /// The Machines of an app or a process group, or the one with this id.
+    fn filter(&self, name: &str, within: Option<&str>) -> Result<MachineFilter, ChaosError> {
+        let (app, group) = place::split_group(name);
+        let Some(KnownMachine { identity, .. }) = self.machines.iter().find(|machine| machine.has_name(name))
+        else {
+            return Err(if group.is_some() { self.unknown_name(name) } else { self.unknown_place(name) });
         };
-        match word {
-            EVERYONE => return Ok(Selector::Others),
-            OUTSIDE => return Ok(Selector::Outside),
-            _ => {}
-        }
-        if let Some(filter) = self.location(word) {
-            return Ok(Selector::Machines(filter));
-        }
-        let (app, within) = place::split_narrowing(word);
-        let machine = self.machines.iter().find(|machine| machine.identity.app.as_str() == app);
-        let app = machine.ok_or_else(|| unknown(app))?.identity.app.clone();
-        let filter = match within {
+
+        let location = match within {
             None | Some(ALL) => MachineFilter::default(),
-            Some(within) => self.location(within).ok_or_else(|| unknown(within))?,
+            Some(within) => self.location(within).ok_or_else(|| self.unknown_place(within))?,
         };
-        Ok(Selector::Machines(MachineFilter { app: Some(app), ..filter }))
+        Ok(MachineFilter {
+            app: Some(identity.app.clone()),
+            group: group.and(identity.group.clone()),
+            id: if identity.app.as_str() == app { location.id } else { Some(identity.id) },
+            ..location
+        })
+    }
+
+    fn unknown_place(&self, word: &str) -> ChaosError {
+        let nodes: Vec<NodeSpec> = self.nodes.iter().map(|(_, node)| node.clone()).collect();
+        let problem = if place::stands_for_nodes(word, &nodes) {
+            format!("{word:?} is no app, and nodes have no ports that a fault could select")
+        } else {
+            UnknownPlace::new(word, &nodes).to_string()
+        };
+        let known = ChaosError::no_target(format_args!("{problem}"), self.apps(), "apps with Machines");
+        ChaosError::NoTarget(format!("{known}; {OUTSIDE_FORMS}"))
     }
 
     /// The Machines of the node or the region of this name, or the one with this id.

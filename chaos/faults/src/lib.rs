@@ -29,6 +29,7 @@ pub mod node_metrics;
 pub mod observation;
 mod parse;
 pub mod place;
+pub mod place_word;
 mod resolve;
 mod rules;
 mod sent_faults;

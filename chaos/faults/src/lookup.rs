@@ -2,6 +2,7 @@
 //! crashes Machines and actors.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::time::Duration;
 
 use skein_api_client::{CallError, Client};
@@ -14,8 +15,10 @@ use skein_testbed::{NodeView, Testbed, TestbedError};
 
 use crate::error::ChaosError;
 use crate::inventory::{Inventory, KnownMachine};
+use crate::place_word;
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+const DNS_TIMEOUT: Duration = Duration::from_secs(5);
 /// The domain of `APP.flycast` names, by which Machines reach an app privately.
 const FLYCAST: &str = "flycast";
 
@@ -98,6 +101,28 @@ pub(crate) async fn check_host(testbed: &Testbed, host: &str) -> Result<(), Chao
     }
     let known = known.iter().map(String::as_str);
     Err(ChaosError::no_target(format_args!("no app has the host name {host:?}"), known, "host names"))
+}
+
+/// Resolves the name of a host outside the cluster to at least one address that Machines can call.
+///
+/// # Errors
+/// [`ChaosError::UnusableHost`].
+pub(crate) async fn addresses(name: &str) -> Result<Vec<IpAddr>, ChaosError> {
+    let unusable = |reason: String| ChaosError::UnusableHost { name: name.to_owned(), reason };
+    let found = tokio::time::timeout(DNS_TIMEOUT, tokio::net::lookup_host((name, 0)))
+        .await
+        .map_err(|_| unusable(format!("DNS has not answered within {} s", DNS_TIMEOUT.as_secs())))?
+        .map_err(|error| unusable(format!("it has no address ({error})")))?;
+
+    let mut usable = BTreeSet::new();
+    let mut reason = "it has no address".to_owned();
+    for address in found.map(|found| found.ip().to_canonical()) {
+        match place_word::check_address(address) {
+            Ok(()) => drop(usable.insert(address)),
+            Err(problem) => reason = format!("it resolves to {address}, and {problem}"),
+        }
+    }
+    if usable.is_empty() { Err(unusable(reason)) } else { Ok(Vec::from_iter(usable)) }
 }
 
 struct RunningNode {

@@ -5,6 +5,7 @@ use std::str::FromStr;
 use crate::catalog;
 use crate::fault::Fault;
 use crate::form::{Arguments, Form};
+use crate::place_word::InvalidPlace;
 
 /// The reason why a string is not a valid fault.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -15,6 +16,8 @@ pub enum ParseFaultError {
     /// The remaining words do not match the form of the fault.
     #[error("{problem}; usage: {form}")]
     Form { problem: String, form: &'static str },
+    #[error(transparent)]
+    Place(#[from] InvalidPlace),
 }
 
 fn forms() -> String {
@@ -40,6 +43,7 @@ impl FromStr for Fault {
         if arguments.one_way && fault.places().is_none() {
             return Err(form_error(format!("{name} has no option --one-way")));
         }
+        fault.check_places()?;
         match fault.problem() {
             Some(problem) => Err(form_error(problem.to_owned())),
             None => Ok(fault),
@@ -128,6 +132,13 @@ mod tests {
         assert_eq!(parsed("partition nrt"), parsed("partition nrt everyone"));
         assert_eq!(parsed("latency iad lhr 1.5s"), parsed("latency iad lhr 1500ms"));
         assert_eq!(parsed("rate iad lhr 1mbit"), parsed("rate iad lhr 125kB/s"));
+    }
+
+    #[test]
+    fn crash_with_a_duration_lasts_and_is_printed_as_it_was_written() {
+        let lasting = parsed("crash db iad").lasting();
+        assert!(parsed("crash db iad").is_momentary() && !lasting.is_momentary());
+        assert_eq!(lasting.to_string(), "crash db iad");
     }
 
     #[test]

@@ -23,7 +23,7 @@ pub enum Place {
     /// All nodes. If only one end of the link is `Everyone`, [`rules`](crate::rules()) leaves out the nodes of the
     /// other end. Written as `everyone`.
     Everyone,
-    /// A list with commas of nodes, regions, apps and Machines. `db@lhr` narrows an app.
+    /// A list with commas of nodes, regions, apps, Machines and hosts, in the syntax of [`crate::place_word`].
     Named(String),
 }
 

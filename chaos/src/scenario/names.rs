@@ -1,13 +1,14 @@
 //! Checks that the nodes, regions and apps exist that a scenario names.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use fly_toml::did_you_mean;
 use fly_toml::fields::Report;
 use skein_faults::Fault;
 use skein_faults::inventory::ALL;
-use skein_faults::place::{self, EVERYONE, OUTSIDE, RANDOM, UnknownPlace};
+use skein_faults::place::{self, EVERYONE, RANDOM, UnknownPlace};
+use skein_faults::place_word::{self, OUTSIDE_FORMS, PlaceWord, Subject};
 use skein_model::MachineId;
 use skein_model::region::Regions;
 use skein_testbed::NodeSpec;
@@ -100,6 +101,8 @@ struct Names<'a> {
     apps: BTreeSet<String>,
     /// The words of commands that may create an app.
     created: BTreeSet<String>,
+    /// The process groups of the apps whose `fly.toml` the scenario names, and which no command changes.
+    groups: BTreeMap<String, Vec<String>>,
 }
 
 impl<'a> Names<'a> {
@@ -139,7 +142,24 @@ impl<'a> Names<'a> {
                 created.insert(file.name.to_string());
             }
         }
-        Self { nodes: &parts.nodes, apps, created }
+
+        let fixed =
+            described.iter().filter(|app| app.stands_for.is_none() && !created.contains(app.name.as_str()));
+        let groups =
+            fixed.filter_map(|app| Some((app.name.to_string(), app.file.as_ref()?.groups.clone()))).collect();
+        Self { nodes: &parts.nodes, apps, created, groups }
+    }
+
+    /// What is wrong with `db` or `db/replica`.
+    fn group_problem(&self, name: &str) -> Option<String> {
+        let (app, group) = place::split_group(name);
+        self.app_problem(app).or_else(|| {
+            let group = group?;
+            let known = self.groups.get(app)?;
+            let is_unknown = known.iter().all(|known| known != group);
+            is_unknown
+                .then(|| format!("{app} has no process group {group:?}; its groups: {}", known.join(", ")))
+        })
     }
 
     fn app_problem(&self, name: &str) -> Option<String> {
@@ -172,9 +192,13 @@ impl<'a> Names<'a> {
     }
 
     fn machines_problem(&self, apps: &str, within: Option<&str>) -> Option<String> {
+        if let Err(error) = place_word::check_machines(apps, within) {
+            return Some(error.to_string());
+        }
+
         let is_machine = |word: &str| word == RANDOM || word.parse::<MachineId>().is_ok();
         let of_apps =
-            place::words(apps).filter(|word| !is_machine(word)).find_map(|word| self.app_problem(word));
+            place::words(apps).filter(|word| !is_machine(word)).find_map(|word| self.group_problem(word));
         let is_known = |word: &str| {
             word == ALL
                 || is_machine(word)
@@ -199,14 +223,20 @@ impl<'a> Names<'a> {
             ));
         }
         let words = fault.places()?.into_iter().flat_map(|place| place.words());
-        words.filter(is_other).filter(|word| ![EVERYONE, OUTSIDE].contains(word)).find_map(|word| {
-            let (app, within) = place::split_narrowing(word);
-            let problem = self.machines_problem(app, within)?;
-            Some(if within.is_some() {
-                problem
-            } else {
-                format!("{word:?} is neither a node nor a region here, and {problem}")
-            })
+        words.filter(is_other).filter(|word| *word != EVERYONE).find_map(|word| self.place_problem(word))
+    }
+
+    fn place_problem(&self, word: &str) -> Option<String> {
+        let (name, within) = match PlaceWord::parse(word).map(|word| word.subject) {
+            Ok(Subject::Named { name, within }) => (name, within),
+            Ok(Subject::Outside | Subject::Host(_) | Subject::Address(_)) => return None,
+            Err(error) => return Some(error.to_string()),
+        };
+        let problem = self.machines_problem(name, within)?;
+        Some(if within.is_some() || name.contains('/') {
+            problem
+        } else {
+            format!("{word:?} is neither a node nor a region here ({OUTSIDE_FORMS}), and {problem}")
         })
     }
 }

@@ -45,7 +45,10 @@ impl Scenario {
 
     /// Replaces the first name of each pair by the second, all at once.
     fn replace(&mut self, pairs: &[(&str, &str)]) {
-        let in_word = |word: &str| pairs.iter().find_map(|(old, new)| replace_in_word(word, old, new));
+        let in_argument = |word: &str| pairs.iter().find_map(|(old, new)| replace_in_word(word, old, new));
+        let in_word = |word: &str| {
+            pairs.iter().find_map(|(old, new)| replace_in_place(word, old, new)).or_else(|| in_argument(word))
+        };
         let in_list = |list: &str| -> String {
             place::words(list)
                 .map(|word| in_word(word).unwrap_or(word.to_owned()))
@@ -85,7 +88,7 @@ impl Scenario {
                 Command::Other(words) => {
                     // The words after `--` are the command of a Machine.
                     for word in words.iter_mut().take_while(|word| word.as_str() != "--") {
-                        *word = in_word(word).unwrap_or_else(|| word.clone());
+                        *word = in_argument(word).unwrap_or_else(|| word.clone());
                     }
                 }
                 Command::Shell(_) => {}
@@ -93,6 +96,16 @@ impl Scenario {
         }
         self.apps.retain(|app| pairs.iter().all(|(old, _)| app.name.as_str() != *old));
     }
+}
+
+/// Replaces the app in a place such as `hello/worker@lhr:8080` by each name in the list `new`. Returns `None` if the
+/// word does not name it.
+fn replace_in_place(word: &str, old: &str, new: &str) -> Option<String> {
+    let (app, suffix) = word.split_at(word.find(['/', '@', ':'])?);
+    // Hosts have ports, but neither groups nor regions.
+    let port = suffix.find(':').map_or("", |at| &suffix[at..]);
+    let with_suffix = |name| format!("{name}{}", if name == OUTSIDE { port } else { suffix });
+    (app == old).then(|| Vec::from_iter(place::words(new).map(with_suffix)).join(","))
 }
 
 /// Replaces an app in a word of a fault or command: its name, a place such as `hello@lhr`, an option such as

@@ -33,6 +33,8 @@ pub struct AppFile {
     pub name: AppName,
     /// Whether a load can go to it.
     pub serves_http: bool,
+    /// The names of its process groups.
+    pub groups: Vec<String>,
 }
 
 #[derive(Debug, thiserror::Error)]

@@ -76,6 +76,23 @@ fn unknown_name_is_reported_with_its_line_and_the_nearest_one() {
 }
 
 #[test]
+fn place_has_a_group_a_number_a_port_or_a_host() {
+    let fault = |inject: &str| format!("[[fault]]\nat = \"1s\"\nfor = \"1s\"\ninject = \"{inject}\"\n");
+    for inject in ["crash hello@2", "partition hello/app@1:80 outside:443,api.example.com,[2001:db8::1]:443"]
+    {
+        assert!(parse(&format!("{BEGIN}{}", fault(inject))).is_ok(), "{inject}");
+    }
+    for (inject, position, words) in [
+        ("partition hello hello:http", "6:10", "1 to 65535"),
+        ("partition hello stripe:443", "3:1", "`outside`, or a host"),
+        ("hang helo/app", "3:1", "did you mean \"hello\""),
+    ] {
+        let mistake = mistake(&fault(inject));
+        assert!(mistake.starts_with(position) && mistake.contains(words), "{inject}: {mistake}");
+    }
+}
+
+#[test]
 fn wrong_value_is_reported_with_an_example() {
     for (rest, words) in [
         ("[[load]]\nrate = 100\n", "string in quotes"),
@@ -169,6 +186,9 @@ fn own_app_takes_the_place_of_the_sample_app_in_faults_and_commands() {
     let replaced = |rest: &str| parse(&format!("{BEGIN}{rest}")).unwrap().with_app(&"shop".parse().unwrap());
     for (inject, expected) in [
         ("fail-checks hello lhr", "fail-checks shop lhr"),
+        ("crash hello/app@2", "crash shop/app 2"),
+        ("partition hello/app@lhr:8080 hello:80", "partition shop/app@lhr:8080 shop:80"),
+        ("partition hello hello.example.com:443", "partition shop hello.example.com:443"),
         ("expire hello.localhost", "expire shop.localhost"),
         ("expire hello.example.com", "expire hello.example.com"),
     ] {
@@ -178,6 +198,7 @@ fn own_app_takes_the_place_of_the_sample_app_in_faults_and_commands() {
     for (run, expected) in [
         ("secrets set GREETING=hello -a hello", "secrets set GREETING=hello -a shop"),
         ("secrets unset GREETING --app=hello", "secrets unset GREETING --app=shop"),
+        ("deploy -a hello --image hello:2", "deploy -a shop --image hello:2"),
         ("dig vms.hello.internal TXT", "dig vms.shop.internal TXT"),
         ("deploy -a hello -- ./serve hello", "deploy -a shop -- ./serve hello"),
     ] {

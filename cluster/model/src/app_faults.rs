@@ -55,9 +55,23 @@ pub enum Selector {
     Others,
     /// All hosts outside the cluster.
     Outside,
+    Hosts(HostFilter),
+}
+
+/// Selects the hosts outside the cluster that have the name or one of the addresses. With neither, it selects all.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct HostFilter {
+    /// In lower case, and without the final dot.
+    pub name: Option<String>,
+    pub addresses: Vec<IpAddr>,
+    /// Selects only the packets that have this port at the host's end.
+    pub port: Option<u16>,
 }
 
 /// Selects the Machines that match all fields that are set.
+///
+/// Newer fields are left out while they are unused, because a node of an earlier version refuses unknown fields.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct MachineFilter {
@@ -65,6 +79,11 @@ pub struct MachineFilter {
     pub region: Option<RegionCode>,
     pub node: Option<NodeNumber>,
     pub id: Option<MachineId>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub group: Option<ProcessGroup>,
+    /// Selects only the packets that have this port at the Machine's end.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub port: Option<u16>,
 }
 
 /// A Machine, with everything by which faults select it.
@@ -87,6 +106,22 @@ pub enum Party {
     /// The proxy, on behalf of one of these Machines.
     Proxy(Vec<MachineIdentity>),
     Outside(OutsideHost),
+}
+
+/// One end of a packet.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Endpoint {
+    pub party: Party,
+    /// 0 if the packet has no ports. The port of the proxy is the one that the caller has dialled.
+    pub port: u16,
+}
+
+/// What the proxy does with a request or a connection that a fault has held.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Clearance {
+    Proceed,
+    /// The caller was reset, or has closed its connection. Nothing may be sent to the Machine.
+    Abandon,
 }
 
 /// A host outside the cluster.
@@ -116,16 +151,59 @@ impl MachineFilter {
             && self.region.is_none_or(|region| region == machine.region)
             && self.node.is_none_or(|node| node == machine.node)
             && self.id.is_none_or(|id| id == machine.id)
+            && (self.group.is_none() || self.group == machine.group)
+    }
+}
+
+impl HostFilter {
+    fn matches(&self, host: &OutsideHost) -> bool {
+        let has_name = match &self.name {
+            Some(name) => host.names.contains(name),
+            None => self.addresses.is_empty(),
+        };
+        has_name || self.addresses.contains(&host.address)
+    }
+}
+
+impl Selector {
+    /// Whether it selects hosts outside the cluster.
+    pub fn is_outside(&self) -> bool {
+        matches!(self, Self::Outside | Self::Hosts(_))
+    }
+
+    fn covers_port(&self, port: u16) -> bool {
+        match self {
+            Self::Machines(MachineFilter { port: only, .. }) | Self::Hosts(HostFilter { port: only, .. }) => {
+                only.is_none_or(|only| only == port)
+            }
+            Self::Others | Self::Outside => true,
+        }
+    }
+
+    /// Whether it selects the Machine at any port.
+    fn selects_machine(&self, machine: &MachineIdentity, other_side: &[Self]) -> bool {
+        match self {
+            Self::Machines(filter) => filter.matches(machine),
+            Self::Others => !other_side
+                .iter()
+                .any(|other| matches!(other, Self::Machines(filter) if filter.matches(machine))),
+            Self::Outside | Self::Hosts(_) => false,
+        }
+    }
+
+    fn selects_host(&self, host: &OutsideHost) -> bool {
+        match self {
+            Self::Outside => true,
+            Self::Hosts(filter) => filter.matches(host),
+            Self::Machines(_) | Self::Others => false,
+        }
     }
 }
 
 impl MachineIdentity {
-    /// Whether the Machine belongs to one side of a fault.
+    /// Whether the Machine belongs to one side of a fault, with any of its ports.
     pub fn is_in(&self, side: &[Selector], other_side: &[Selector]) -> bool {
-        let is_named = |side: &[Selector]| {
-            side.iter().any(|selector| matches!(selector, Selector::Machines(filter) if filter.matches(self)))
-        };
-        is_named(side) || (side.contains(&Selector::Others) && !is_named(other_side))
+        side.iter().any(|selector| selector.selects_machine(self, other_side))
     }
 
     fn of(cluster_view: &ClusterView, machine: &MachineView) -> Option<Self> {
@@ -158,7 +236,11 @@ impl Party {
             if let Some(machine) = proxied_to.and_then(|id| cluster_view.machine(id)) {
                 return Some(Self::Proxy(vec![identity(machine)?]));
             }
-            let app = cluster_view.apps.get(&cluster_view.cluster_store.app_of_address(ip)?)?;
+            // An address that apps share names none of them.
+            let Some(app) = cluster_view.cluster_store.app_of_address(ip) else {
+                return Some(Self::Proxy(Vec::new()));
+            };
+            let app = cluster_view.apps.get(&app)?;
             let machines = app.machines.values().filter(|machine| !machine.record.state.is_final());
             return Some(Self::Proxy(machines.filter_map(|machine| identity(machine)).collect()));
         }
@@ -171,34 +253,37 @@ impl Party {
             machines.find(|machine| machine.record.number == number && !machine.record.state.is_final())?;
         identity(machine).map(Self::Machine)
     }
+}
 
-    /// Whether the party belongs to `side`. The proxy does if all Machines do that it may choose.
+impl Endpoint {
+    /// Whether the endpoint belongs to `side`. The proxy does if all Machines do that it may choose.
     fn is_in(&self, side: &[Selector], other_side: &[Selector]) -> bool {
-        let includes = |machine: &MachineIdentity| machine.is_in(side, other_side);
-        match self {
-            Self::Machine(machine) => includes(machine),
-            Self::Proxy(machines) => !machines.is_empty() && machines.iter().all(includes),
-            Self::Outside(_) => side.contains(&Selector::Outside),
+        let selectors = || side.iter().filter(|selector| selector.covers_port(self.port));
+        let includes = |machine| selectors().any(|selector| selector.selects_machine(machine, other_side));
+        match &self.party {
+            Party::Machine(machine) => includes(machine),
+            Party::Proxy(machines) => !machines.is_empty() && machines.iter().all(includes),
+            Party::Outside(host) => selectors().any(|selector| selector.selects_host(host)),
         }
     }
 }
 
 impl AppFault {
     /// Whether `first` belongs to the side `from`, and `second` to the side `to`.
-    pub fn leads(&self, first: &Party, second: &Party) -> bool {
+    pub fn leads(&self, first: &Endpoint, second: &Endpoint) -> bool {
         first.is_in(&self.from, &self.to) && second.is_in(&self.to, &self.from)
     }
 
     /// Whether the fault affects a packet from `sender` to `receiver`.
-    pub fn affects(&self, sender: &Party, receiver: &Party) -> bool {
+    pub fn affects(&self, sender: &Endpoint, receiver: &Endpoint) -> bool {
         self.leads(sender, receiver) || (!self.one_way && self.leads(receiver, sender))
     }
 
     /// Whether the node of the Machine `own` resets its open connections with `other`. Of two Machines only one does,
     /// since the node that gets the fault later would also reset the connection that has replaced the broken one.
-    pub fn resets_at(&self, own: &Party, other: &Party) -> bool {
+    pub fn resets_at(&self, own: &Endpoint, other: &Endpoint) -> bool {
         let is_turn_of_other = matches!(
-            (own, other),
+            (&own.party, &other.party),
             (Party::Machine(own), Party::Machine(other)) if !other.is_external && other.id < own.id
         );
         let is_due = match self.effect {
@@ -236,8 +321,12 @@ mod tests {
         }
     }
 
-    fn machine(app: &str, region: &str, id: u64) -> Party {
-        Party::Machine(identity(app, region, id))
+    fn client(party: Party) -> Endpoint {
+        Endpoint { party, port: 40_000 }
+    }
+
+    fn machine(app: &str, region: &str, id: u64) -> Endpoint {
+        client(Party::Machine(identity(app, region, id)))
     }
 
     fn host(address: &str, names: &[&str]) -> Party {
@@ -265,6 +354,61 @@ mod tests {
         assert!(fault.affects(&london, &virginia) && !fault.affects(&virginia, &london));
     }
 
+    fn database(filter: MachineFilter) -> Selector {
+        Selector::Machines(MachineFilter { app: "db".parse().ok(), ..filter })
+    }
+
+    #[test]
+    fn port_is_that_of_its_own_side() {
+        let postgres = database(MachineFilter { port: Some(5_432), ..MachineFilter::default() });
+        let server = |port| Endpoint { port, ..machine("db", "iad", 1) };
+        let web = machine("web", "iad", 2);
+        let replica = machine("db", "lhr", 3);
+
+        let replies = AppFault { one_way: true, ..reset(postgres.clone(), side("web", None)) };
+        assert!(replies.affects(&server(5_432), &web));
+        assert!(!replies.affects(&web, &server(5_432)) && !replies.affects(&server(8_008), &web));
+
+        let replication = reset(side("db", None), postgres.clone());
+        assert!(
+            replication.affects(&replica, &server(5_432)) && replication.affects(&server(5_432), &replica)
+        );
+        assert!(!replication.affects(&replica, &server(2_379)));
+
+        let others = reset(postgres, Selector::Others);
+        assert!(others.affects(&web, &server(5_432)) && !others.affects(&replica, &server(5_432)));
+    }
+
+    #[test]
+    fn group_spares_the_other_machines_of_its_app() {
+        let group = "replica".parse().ok();
+        let fault = reset(
+            side("web", None),
+            database(MachineFilter { group: group.clone(), ..MachineFilter::default() }),
+        );
+        let replica = client(Party::Machine(MachineIdentity { group, ..identity("db", "iad", 1) }));
+        let web = machine("web", "iad", 2);
+        assert!(fault.affects(&web, &replica) && !fault.affects(&web, &machine("db", "iad", 3)));
+    }
+
+    #[test]
+    fn host_is_selected_by_its_address_or_by_a_name_that_was_resolved_to_it() {
+        let addresses = vec!["192.0.2.1".parse().unwrap()];
+        let filter = HostFilter { name: Some("api.test".into()), addresses, port: Some(443) };
+        let fault = reset(side("web", None), Selector::Hosts(filter));
+        let affects = |party, port| fault.affects(&machine("web", "iad", 1), &Endpoint { party, port });
+        assert!(
+            affects(host("192.0.2.1", &[]), 443) && affects(host("192.0.2.2", &["a.test", "api.test"]), 443)
+        );
+        assert!(!affects(host("192.0.2.2", &["a.test"]), 443) && !affects(host("192.0.2.1", &[]), 80));
+    }
+
+    #[test]
+    fn filter_without_a_group_and_a_port_has_the_fields_of_earlier_versions() {
+        let json = serde_json::to_string(&MachineFilter::default()).unwrap();
+        assert_eq!(json, r#"{"app":null,"region":null,"node":null,"id":null}"#);
+    }
+
     #[test]
     fn multicast_and_broadcast_are_no_hosts_outside() {
         let at = |ip: &str| {
@@ -280,17 +424,19 @@ mod tests {
         let database = machine("db", "iad", 1);
         assert!(fault.affects(&machine("web", "iad", 2), &database));
         assert!(!fault.affects(&machine("db", "lhr", 3), &database));
-        assert!(!fault.affects(&database, &host("192.0.2.1", &[])));
+        assert!(!fault.affects(&database, &client(host("192.0.2.1", &[]))));
     }
 
     #[test]
     fn proxy_is_affected_if_all_its_candidates_are() {
         let web = machine("web", "iad", 1);
-        let undecided = Party::Proxy(vec![identity("db", "iad", 2), identity("db", "lhr", 3)]);
+        let undecided = client(Party::Proxy(vec![identity("db", "iad", 2), identity("db", "lhr", 3)]));
         assert!(reset(side("web", None), side("db", None)).affects(&web, &undecided));
         let narrowed = reset(side("web", None), side("db", Some("lhr")));
-        assert!(!narrowed.affects(&web, &undecided) && !narrowed.affects(&web, &Party::Proxy(Vec::new())));
-        assert!(narrowed.affects(&web, &Party::Proxy(vec![identity("db", "lhr", 3)])));
+        assert!(
+            !narrowed.affects(&web, &undecided) && !narrowed.affects(&web, &client(Party::Proxy(Vec::new())))
+        );
+        assert!(narrowed.affects(&web, &client(Party::Proxy(vec![identity("db", "lhr", 3)]))));
     }
 
     #[test]
@@ -299,7 +445,8 @@ mod tests {
         let web = machine("web", "iad", 2);
         let database = machine("db", "iad", 1);
         assert_ne!(fault.resets_at(&web, &database), fault.resets_at(&database, &web));
-        let external = Party::Machine(MachineIdentity { is_external: true, ..identity("db", "iad", 1) });
+        let external =
+            client(Party::Machine(MachineIdentity { is_external: true, ..identity("db", "iad", 1) }));
         assert!(fault.resets_at(&web, &external));
     }
 }

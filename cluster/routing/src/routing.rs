@@ -125,6 +125,14 @@ impl<S: EdgeResources> Routing<S> {
         }
     }
 
+    /// Moves the deadlines by a time in which the request was held before an attempt.
+    pub fn postpone(&mut self, time: Duration) {
+        self.deadline += time;
+        if let Some(until) = &mut self.replay.until {
+            *until += time;
+        }
+    }
+
     /// A worker has admitted the request, which therefore leaves the queue.
     pub fn on_admitted(&mut self) {
         self.leave_queue();

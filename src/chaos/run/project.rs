@@ -75,9 +75,9 @@ impl ProjectFiles for ScenarioDirectory {
     }
 
     fn app(&self, path: &str) -> Result<AppFile, FileError> {
-        let App { name, config, serves_http, .. } =
+        let App { name, config, serves_http, groups, .. } =
             App::read(&find_config(&self.existing(path)?)).map_err(invalid)?;
-        Ok(AppFile { path: config, name, serves_http })
+        Ok(AppFile { path: config, name, serves_http, groups })
     }
 
     fn secrets(&self, path: &str) -> Result<PathBuf, FileError> {

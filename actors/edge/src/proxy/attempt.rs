@@ -33,6 +33,7 @@ use crate::proxy::state::ProxyState;
 use crate::proxy::{expect, idle_timeout, instruction};
 use crate::shared::client_addresses::ClientAddresses;
 use crate::shared::interim::InterimSender;
+use crate::shared::machine_network::FaultHold;
 use crate::shared::trace::Trace;
 use crate::worker::admission::{AdmittedRequest, log_refusal};
 
@@ -92,6 +93,12 @@ impl ProxiedRequest<'_> {
     pub(crate) fn request_id(&self) -> &str {
         // The id is always ASCII.
         self.headers.id().to_str().unwrap_or_default()
+    }
+
+    /// Tells the private network which Machine gets the request. Every attempt is preceded by this call.
+    pub(crate) fn announce(&self, state: &ProxyState, target: &AttemptTarget) -> Option<FaultHold> {
+        let connection = self.addresses.private_connection()?;
+        state.config.machine_network.as_ref()?.on_request_routed(connection, target.machine.record.id)
     }
 
     /// The body, if the client still waits for `100 Continue`.
@@ -211,11 +218,6 @@ impl<'a> Attempt<'a> {
     /// Sends the request, and records the result in the estimate of the Machine.
     pub(crate) async fn make(&self, mut headers: HeaderMap, on_admitted: OnAdmitted<'_>) -> Outcome {
         let Self { state, request, target, .. } = *self;
-        if let Some(connection) = request.addresses.private_connection()
-            && let Some(network) = &state.config.machine_network
-        {
-            network.on_request_routed(connection, target.machine.record.id);
-        }
         if request.strengthens_tags {
             validators::strengthen(&mut headers);
         }

@@ -7,6 +7,7 @@ use std::time::Instant;
 
 use skein_clock as clock;
 use skein_entropy::Entropy;
+use skein_model::app_faults::Clearance;
 use skein_model::cluster_view::ClusterView;
 use skein_routing::routing::{AttemptTarget, HEDGE_INTERVAL, Hedge, Routing};
 
@@ -74,6 +75,16 @@ async fn race(
 ) -> Option<(AttemptTarget, Outcome)> {
     // A request with two attempts needs no place in a queue.
     routing.on_admitted();
+    if let Some(hold) = request.announce(state, second_target) {
+        let clearance = tokio::select! {
+            outcome = &mut first => return Some((first_target.clone(), outcome)),
+            clearance = hold => clearance,
+        };
+        if clearance == Clearance::Abandon {
+            return Some((first_target.clone(), first.await));
+        }
+    }
+
     let mut on_admitted = || {};
     let cluster_view = state.reader.load();
     let headers = rewritten_headers(routing, || request.headers.rebuild());

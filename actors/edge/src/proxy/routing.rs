@@ -7,6 +7,7 @@ use std::time::Instant;
 use http::{Method, StatusCode};
 use skein_clock as clock;
 use skein_entropy::Entropy;
+use skein_model::app_faults::Clearance;
 use skein_model::attr;
 use skein_model::cluster_view::ClusterView;
 use skein_model::code::ErrorCode;
@@ -57,6 +58,14 @@ pub(crate) async fn route(
         let step = decide(state, &cluster_view, routing, trace, &mut pause_span, now, rng);
         match step {
             Step::Attempt(target) => {
+                if let Some(hold) = request.announce(state, &target) {
+                    if Box::pin(waiting::wait_for_fault(hold, routing)).await == Clearance::Abandon {
+                        let why = "an injected fault between apps has ended the caller's connection";
+                        return Err(Reply::Code(ErrorCode::PU02, Some(why.to_owned())));
+                    }
+                    now = clock::now();
+                    cluster_view = state.reader.load();
+                }
                 let (target, outcome) = if target.may_hedge {
                     Box::pin(hedging::attempt(state, &cluster_view, request, target, routing, trace, now))
                         .await

@@ -2,11 +2,13 @@
 //! fixed pause.
 
 use skein_clock as clock;
+use skein_model::app_faults::Clearance;
 use skein_model::attr;
 use skein_model::cluster_view::ClusterView;
 use skein_routing::routing::{Routing, Wait, WaitEnd};
 
 use crate::proxy::state::ProxyState;
+use crate::shared::machine_network::FaultHold;
 use crate::shared::trace::Trace;
 
 /// Waits as [`skein_routing::routing`] requested, and reports the result of a wait in the queue to the routing.
@@ -47,4 +49,14 @@ pub(crate) async fn wait(
     if let Some(code) = routing.ended_with() {
         span.fail(code.as_str());
     }
+}
+
+/// Waits for an injected fault. It stands for time on the caller's network, so no deadline of the routing runs meanwhile.
+pub(crate) async fn wait_for_fault(hold: FaultHold, routing: &mut Routing<ProxyState>) -> Clearance {
+    // The place in a queue would block other requests.
+    routing.on_admitted();
+    let began = clock::now();
+    let clearance = hold.await;
+    routing.postpone(clock::now().saturating_duration_since(began));
+    clearance
 }

@@ -5,9 +5,13 @@ use std::net::Ipv6Addr;
 use std::time::Duration;
 
 use skein_cluster::BoxFuture;
+use skein_model::app_faults::Clearance;
 use skein_model::sixpn::FlowAddresses;
 use skein_model::udp::ServiceDatagram;
 use skein_model::{MachineId, NodeNumber};
+
+/// An injected fault between the caller and the chosen Machine. The proxy sends nothing until it has completed.
+pub type FaultHold = BoxFuture<'static, Clearance>;
 
 /// Delivers datagrams to Machines that have a network of their own, and learns where the proxy leads their connections.
 pub trait MachineNetwork: std::fmt::Debug + Send + Sync {
@@ -15,10 +19,10 @@ pub trait MachineNetwork: std::fmt::Debug + Send + Sync {
     fn until_ready(&self) -> BoxFuture<'_, ()>;
 
     /// The proxy leads a connection from the private network to `target`, for as long as it is open.
-    fn on_connection_routed(&self, connection: FlowAddresses, target: MachineId);
+    fn on_connection_routed(&self, connection: FlowAddresses, target: MachineId) -> Option<FaultHold>;
 
     /// The proxy sends the next request of a connection from the private network to `target`.
-    fn on_request_routed(&self, connection: FlowAddresses, target: MachineId);
+    fn on_request_routed(&self, connection: FlowAddresses, target: MachineId) -> Option<FaultHold>;
 
     /// Delivers a datagram to the Machine of this node with the private address `machine`. Responses for the client are
     /// passed to [`crate::Edge::respond`], with the node number `edge`. They are accepted until the flow had no

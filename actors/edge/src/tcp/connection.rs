@@ -11,6 +11,7 @@ use skein_cluster::admission::AdmissionRequest;
 use skein_cluster::backhaul::{OpenError, raw_stream};
 use skein_cluster::metrics::MachineConnection;
 use skein_entropy::Entropy;
+use skein_model::app_faults::Clearance;
 use skein_model::cluster_view::ClusterView;
 use skein_model::code::ErrorCode;
 use skein_model::load::Permit;
@@ -121,8 +122,13 @@ pub(crate) async fn serve(
             Step::Attempt(target) => {
                 if let Some(connection) = addresses.private_connection()
                     && let Some(network) = &state.config.machine_network
+                    && let Some(hold) = network.on_connection_routed(connection, target.machine.record.id)
                 {
-                    network.on_connection_routed(connection, target.machine.record.id);
+                    if Box::pin(waiting::wait_for_fault(hold, &mut routing)).await == Clearance::Abandon {
+                        return traced.on_routed(routing, Some(ErrorCode::PU02));
+                    }
+                    now = clock::now();
+                    cluster_view = state.reader.load();
                 }
                 let mut in_flight =
                     state.estimates.record_sent(&target.machine, &cluster_view, clock::monotonic_ms_at(now));

@@ -70,8 +70,9 @@ impl Calls {
         } else {
             (&passage.receiver, target.port(), &passage.sender, source)
         };
-        let Party::Machine(machine) = client else { return };
-        if !self.is_recording() || machine.node != here {
+        let Party::Machine(machine) = &client.party else { return };
+        let is_unrouted = matches!(&server.party, Party::Proxy(machines) if machines.is_empty());
+        if !self.is_recording() || machine.node != here || is_unrouted {
             return;
         }
         let step = match passage.segment {
@@ -88,7 +89,8 @@ impl Calls {
             AppEffect::Refuse => passage.segment == Some(Segment::Opens) && fault.affects(client, server),
             AppEffect::Measure => false,
         };
-        let dependency = dependency(server, faults.iter().filter(applies).map(|fault| fault.id).collect());
+        let dependency =
+            dependency(&server.party, faults.iter().filter(applies).map(|fault| fault.id).collect());
         self.on_step((machine.id, port, address), dependency, step, now_us);
     }
 

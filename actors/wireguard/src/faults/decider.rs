@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 
 use skein_model::Random;
-use skein_model::app_faults::{AppEffect, AppFault, Party};
+use skein_model::app_faults::{AppEffect, AppFault, Endpoint};
 use skein_model::fault::{Departure, LinkRule, LinkState};
 use skein_model::sixpn::{self, FlowAddresses, PrivateAddress};
 
@@ -25,8 +25,8 @@ pub(super) struct Passage {
     pub(super) direction: Direction,
     /// The Machine is `from`, in both directions.
     pub(super) connection: FlowAddresses,
-    pub(super) sender: Party,
-    pub(super) receiver: Party,
+    pub(super) sender: Endpoint,
+    pub(super) receiver: Endpoint,
     pub(super) segment: Option<Segment>,
     pub(super) size: usize,
 }
@@ -45,8 +45,9 @@ pub(super) enum Decision {
     Reset,
 }
 
-/// One direction between a Machine and another one, or all hosts outside.
-type Path = (PrivateAddress, Option<PrivateAddress>, Direction);
+/// One direction between a Machine and another one, or the hosts outside, under the faults with these numbers. The
+/// packets of one port or host must not queue behind those that another fault delays.
+type Path = (PrivateAddress, Option<PrivateAddress>, Direction, Vec<u64>);
 
 /// The fault that ends a connection at its next packet, and as what that counts.
 #[derive(Debug, Clone, Copy)]
@@ -84,8 +85,8 @@ impl Decider {
         self.end_connection(passage).unwrap_or_else(|| self.shape(passage, now, rng))
     }
 
-    /// The first fault with this effect between two parties.
-    pub(super) fn find(&self, effect: AppEffect, sender: &Party, receiver: &Party) -> Option<u64> {
+    /// The first fault with this effect between two endpoints.
+    fn find(&self, effect: AppEffect, sender: &Endpoint, receiver: &Endpoint) -> Option<u64> {
         let fault =
             self.faults.iter().find(|fault| fault.effect == effect && fault.affects(sender, receiver));
         fault.map(|fault| fault.id)
@@ -116,10 +117,12 @@ impl Decider {
     }
 
     fn end_connection(&mut self, passage: &Passage) -> Option<Decision> {
-        if passage.direction == Direction::Received {
-            return None;
-        }
         let key = (passage.machine, passage.connection);
+        if passage.direction == Direction::Received {
+            // The proxy's response or its close must not overtake the reset.
+            let is_answer = matches!(passage.segment, Some(Segment::CarriesData | Segment::Closes));
+            return (is_answer && self.resets.contains_key(&key)).then_some(Decision::Drop);
+        }
         match passage.segment? {
             Segment::Opens => {
                 self.resets.remove(&key);
@@ -159,7 +162,9 @@ impl Decider {
         let Some(combined) = rules.iter().map(|(_, rule)| *rule).reduce(|sum, rule| sum.plus(&rule)) else {
             return Decision::Pass;
         };
-        let path = (passage.machine, sixpn::private_address(passage.connection.to.ip()), passage.direction);
+        let other = sixpn::private_address(passage.connection.to.ip());
+        let path =
+            (passage.machine, other, passage.direction, rules.iter().map(|(fault, _)| *fault).collect());
         let link = self.links.entry(path).or_insert(LinkState::new(now));
         let departure = link.schedule(&combined, passage.size, now, rng);
         for (fault, rule) in rules {

@@ -47,12 +47,12 @@ impl Dependencies {
         let FlowAddresses { from, to } = passage.connection;
         let is_call = match passage.segment {
             // The proxy has not chosen a Machine yet.
-            Some(Segment::Opens) => !matches!(passage.receiver, Party::Proxy(_)),
+            Some(Segment::Opens) => !matches!(passage.receiver.party, Party::Proxy(_)),
             Some(_) => false,
             None => to.port() != 0 && is_probably_client(from.port(), to.port()),
         };
         if is_call && passage.direction == Direction::Sent {
-            self.add(&passage.sender, &passage.receiver, to, passage.segment.is_some());
+            self.add(&passage.sender.party, &passage.receiver.party, to, passage.segment.is_some());
         }
     }
 
