@@ -31,6 +31,7 @@ mod every_day;
 mod explain;
 mod explore;
 mod external_hosts;
+mod fault_places;
 mod faults;
 mod flycast;
 mod full_disk;
