@@ -86,6 +86,12 @@ impl Observation {
         own.flatten().map(|machine| (machine.id, machine)).collect()
     }
 
+    /// The state of a Machine as its own node reports it, or as another does if that has not answered in time.
+    pub(crate) fn machine(&self, id: MachineId) -> Option<&SeenMachineJson> {
+        let mut all = self.nodes.values().flatten().flat_map(|report| &report.machines);
+        self.machines().remove(&id).or_else(|| all.find(|machine| machine.id == id))
+    }
+
     /// Checks that all nodes answer, and that each of them sees every node as that node sees itself.
     ///
     /// # Errors

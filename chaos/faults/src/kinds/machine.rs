@@ -196,7 +196,6 @@ impl Family for Machine {
     /// A selected Machine has another state than before, fails its checks, or answers later or not at all.
     fn confirm(&self, evidence: Evidence<'_>) -> Option<String> {
         let Evidence { before, previous, now, .. } = evidence;
-        let old = before.machines();
         let is_selected = |seen: &SeenMachineJson| {
             let id = seen.id.to_string();
             let is_named = place::words(&self.machine).map(place::split_group).any(|(name, group)| {
@@ -215,7 +214,7 @@ impl Family for Machine {
             if let MachineFault::Slow { share } = self.effect {
                 return confirm_slow_machine(id, share, before, now);
             }
-            let was = old.get(&id)?;
+            let was = before.machine(id)?;
             if was.healthy && !seen.healthy {
                 return Some(format!("Machine {id} ({}) fails its checks", seen.region));
             }
