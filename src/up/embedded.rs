@@ -35,6 +35,8 @@ pub(crate) struct EmbeddedOptions {
     pub(crate) name: &'static str,
     pub(crate) nodes: Vec<NodeSpec>,
     pub(crate) latency: Latency,
+    /// Whether the latency applies only from [`EmbeddedCluster::begin_latency`] on.
+    pub(crate) holds_latency: bool,
     pub(crate) isolation: IsolationChoice,
     /// The binary that each node runs until its first restart; `None` for this binary.
     pub(crate) upgrade_from: Option<PathBuf>,
@@ -52,7 +54,8 @@ pub(crate) fn prepare_process() -> anyhow::Result<()> {
 impl EmbeddedCluster {
     /// Launches a testbed without apps. Returns when every node sees all nodes.
     pub(crate) async fn launch(home: &Home, options: EmbeddedOptions) -> anyhow::Result<Self> {
-        let EmbeddedOptions { name, nodes, latency, isolation, upgrade_from, otlp, progress } = options;
+        let EmbeddedOptions { name, nodes, latency, holds_latency, isolation, upgrade_from, otlp, progress } =
+            options;
         let chosen = choose(isolation, OWN_PROGRAM.as_ref()).await;
         let isolation = chosen.map_err(|error| anyhow::anyhow!("{error}; {}", error.remedy()))?.isolation;
         for number in 1..=MAX_CLUSTERS {
@@ -76,7 +79,7 @@ impl EmbeddedCluster {
                 registry_mirrors: Default::default(),
                 egress_addresses: Vec::new(),
                 log: None,
-                holds_latency: false,
+                holds_latency,
                 web_ports: [None; 2],
                 authority: None,
                 resume: None,
@@ -106,6 +109,10 @@ impl EmbeddedCluster {
     /// Deploys an app. Returns when every node can route requests to each Machine.
     pub(crate) async fn deploy(&self, deploy: Deploy) -> anyhow::Result<AppName> {
         demo::deploy(&self.describe(), deploy).await
+    }
+
+    pub(crate) async fn begin_latency(&self) -> anyhow::Result<()> {
+        Ok(self.testbed.begin_distances().await?)
     }
 
     /// Ends all processes in order.

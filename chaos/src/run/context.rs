@@ -27,6 +27,8 @@ pub struct RunOptions {
     pub began_ms: u64,
     /// The name of an app that the run makes, to write to the cluster store. The caller destroys it.
     pub scratch_app: AppName,
+    /// Whether other runs need the processor too. The nodes are then observed less often while nothing is expected of them.
+    pub shares_host: bool,
 }
 
 /// What happens during a run, for a live display.

@@ -6,17 +6,21 @@ use skein_api_client::Client;
 use skein_api_types::RunningNodeJson;
 use skein_faults::node_metrics::NodeMetrics;
 use skein_faults::observation::{NodeReport, Observation};
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior};
 
 use super::pace::Pace;
 
-/// Sends an observation at each interval, until the receiver is gone.
+/// The intervals that are left out after each observation of a calm run.
+const CALM_INTERVALS: u32 = 3;
+
+/// Sends an observation at each interval, or less often while `is_calm`, until the receiver is gone.
 pub(super) async fn observe(
     client: Client,
     pace: Pace,
     began: Instant,
+    mut is_calm: watch::Receiver<bool>,
     observations: mpsc::Sender<Observation>,
 ) {
     let mut ticks = tokio::time::interval(pace.observation_interval);
@@ -24,6 +28,10 @@ pub(super) async fn observe(
     let mut nodes = Vec::new();
     loop {
         ticks.tick().await;
+        let eventful = is_calm.wait_for(|is_calm| !is_calm);
+        let _eventful_or_due =
+            tokio::time::timeout(pace.observation_interval * CALM_INTERVALS, eventful).await.is_ok();
+
         // A restarted node may have a new address. If the testbed does not answer, the last ones are used.
         if let Ok(cluster) = client.with_timeout(pace.timeout).testbed().await {
             nodes = cluster.nodes;

@@ -240,6 +240,11 @@ impl RunState {
         self.healed.is_some_and(|healed| at <= deadline(healed))
     }
 
+    /// Whether an active fault is not confirmed yet, or the nodes have not agreed since the last healing.
+    pub(super) fn awaits_news(&self) -> bool {
+        self.healed.is_some() || self.active.keys().any(|index| self.faults[*index].seen.is_none())
+    }
+
     /// Begins the injection of a fault. Returns its index.
     pub(super) fn on_inject(
         &mut self,

@@ -10,7 +10,7 @@ use futures_util::future::join_all;
 use skein_faults::ActiveJson;
 use skein_model::Random as _;
 use skein_model::random::Seed;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::Instant;
 
@@ -48,7 +48,18 @@ pub(super) async fn play(
     let (observation_sender, mut observations) = mpsc::channel(4);
     let mut observers = JoinSet::new();
     let pace = Pace::of(context.cluster.nodes.len());
-    observers.spawn(observe::observe(context.client.clone(), pace, began, observation_sender));
+    let is_calm = watch::Sender::new(false);
+    observers.spawn(observe::observe(
+        context.client.clone(),
+        pace,
+        began,
+        is_calm.subscribe(),
+        observation_sender,
+    ));
+    // These expectations are about changes that may be over within a second.
+    let expect = &context.scenario.expect;
+    let may_be_calm =
+        context.options.shares_host && expect.lost_nodes.is_none() && expect.machines_started.is_none();
 
     let (request_sender, mut requests) = mpsc::channel(1_024);
     let mut timeline = Timeline::new(context, clients, request_sender);
@@ -60,6 +71,7 @@ pub(super) async fn play(
     let mut workloads_are_over = false;
 
     loop {
+        is_calm.send_replace(may_be_calm && !state.awaits_news());
         let is_sending = timeline.unfinished_loads > 0 || !requests.is_empty() || !workloads_are_over;
         // Loads that are commands may end early, and the app still gets its time to recover before the checks.
         let has_lasted = !context.scenario.loads.is_empty() || clock.is_over_at(clock.elapsed());

@@ -1,5 +1,6 @@
 //! Makes the trace of a run, and finds the traces that show why an expectation has failed.
 
+use futures_util::future::try_join_all;
 use serde_json::Value;
 use skein_api_client::{CallError, Client};
 use skein_api_types::trace::{TraceFilter, TraceSummary};
@@ -71,9 +72,11 @@ async fn add_examples(
         }
         traces.examples.push(TracedRequest { request, trace });
     }
-    for step in verdicts.survived.iter().flat_map(|finding| &finding.proof) {
-        traces.operations.extend(example(client, &step.operation.trace_id.to_string()).await?);
-    }
+    // Each lookup may wait for spans that never come, so they wait together.
+    let steps = verdicts.survived.iter().flat_map(|finding| &finding.proof);
+    let ids = Vec::from_iter(steps.map(|step| step.operation.trace_id.to_string()));
+    traces.operations =
+        try_join_all(ids.iter().map(|id| example(client, id))).await?.into_iter().flatten().collect();
     traces.failed = failed.and_then(|request| traces.of(request)?.trace.clone());
     traces.slowest = traffic.slowest.as_ref().and_then(|request| traces.of(request)?.trace.clone());
     Ok(())

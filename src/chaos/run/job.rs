@@ -72,7 +72,8 @@ async fn work(
     let _muted = out::mute();
     let prepared = async {
         let ctx = Ctx { environment: Environment::read(|name| std::env::var_os(name)), ..Ctx::default() };
-        let context = RunContext::with_settings(settings, ctx, interpreter)?;
+        let mut context = RunContext::with_settings(settings, ctx, interpreter)?;
+        context.is_job = true;
         let found = find::of_text(&path, text, &context.project)?.with_project(&context.project);
         let stage = Stage::take(&context, &found).await?;
         anyhow::Ok((context, found, stage))

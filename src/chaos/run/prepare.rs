@@ -53,6 +53,8 @@ pub(super) struct RunContext {
     pub(super) running: Option<ClusterJson>,
     /// The absolute path of the binary that `--upgrade-from` names.
     upgrade_from: Option<PathBuf>,
+    /// Whether this is one of the many runs of a search, which save time where that changes no verdict.
+    pub(super) is_job: bool,
     home: Home,
     ctx: Ctx,
     interpreter: Interpreter,
@@ -172,6 +174,7 @@ impl RunContext {
             project,
             running,
             upgrade_from,
+            is_job: false,
             home: Home::new(ctx.state_root()?),
             ctx,
             interpreter,
@@ -211,11 +214,17 @@ impl RunContext {
         Ok(directories)
     }
 
+    /// Whether the simulated latency begins only after the first deploys, each of which takes about 20 round trips.
+    fn holds_latency(&self) -> bool {
+        self.is_job && self.upgrade_from.is_none()
+    }
+
     pub(super) async fn launch(&self, scenario: &Scenario) -> anyhow::Result<EmbeddedCluster> {
         let options = EmbeddedOptions {
             name: CLUSTER_NAME,
             nodes: scenario.cluster.nodes.clone(),
             latency: if scenario.cluster.real_latency { Latency::Real } else { Latency::None },
+            holds_latency: self.holds_latency(),
             isolation: isolation(scenario),
             upgrade_from: self.upgrade_from.clone(),
             otlp: self.args.otlp.clone(),
@@ -258,6 +267,11 @@ impl RunContext {
             first_deploy::follow(&client, &app, deploying).await?;
         }
         drop(muted);
+        if let Some(own) = own
+            && self.holds_latency()
+        {
+            own.begin_latency().await?;
+        }
 
         let options = RunOptions {
             scenario: found.name.clone(),
@@ -268,6 +282,7 @@ impl RunContext {
             time_text: clock::rfc3339,
             began_ms: clock::unix_ms(),
             scratch_app,
+            shares_host: self.is_job,
         };
         display.begin(scenario, cluster);
 

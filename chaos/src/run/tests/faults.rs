@@ -44,6 +44,38 @@ fn fault_that_is_over_at_once_is_confirmed_afterwards() {
 }
 
 #[test]
+fn crash_is_confirmed_although_its_node_was_late_in_the_observation_before() {
+    let mut observed = Observed::new("[[fault]]\nat = \"3s\"\ninject = \"crash hello lhr\"\n");
+    observed.state.on_observation(without("lhr-1", 2_750));
+    observed.fault(3_000, 3_010, []);
+    let mut observation = healthy_cluster(3_250);
+    for machine in observation.nodes.values_mut().flatten().flat_map(|report| &mut report.machines) {
+        machine.changed_ms = 2;
+    }
+
+    observed.state.on_observation(observation);
+
+    assert!(observed.end().faults[0].seen.is_some());
+}
+
+#[test]
+fn run_awaits_news_until_a_fault_is_confirmed_and_again_until_the_nodes_agree() {
+    let Observed { mut state, scenario } = Observed::new(KILL);
+    let mut awaits = vec![state.awaits_news()];
+
+    let (index, _) = state.on_inject(at(3_000), &scenario.faults[0].fault, None);
+    awaits.push(state.awaits_news());
+    state.on_observation(without("nrt-1", 3_750));
+    awaits.push(state.awaits_news());
+    state.on_healed(index, at(8_000), Ok(()));
+    awaits.push(state.awaits_news());
+    state.on_observation(healthy_cluster(8_500));
+    awaits.push(state.awaits_news());
+
+    assert_eq!(awaits, [false, true, false, true, false]);
+}
+
+#[test]
 fn copy_of_a_node_that_runs_fails_the_run() {
     let outcome = |error: &str| {
         let mut observed = Observed::new("");
