@@ -166,7 +166,7 @@ fn section(run: &RunRecord) -> Markup {
     let RunRecord { traffic, verdicts, .. } = run;
     let operations = || run.workloads.iter().flat_map(|workload| &workload.history);
     let sent = traffic.sent + operations().count() as u64;
-    let failed = traffic.failed + operations().filter(|record| !record.is_done()).count() as u64;
+    let failed = traffic.failed + operations().filter(|record| record.has_failed()).count() as u64;
     html! {
         section id=(run.scenario) {
             h2 { (run.title) " " (badge(verdicts.outcome())) }

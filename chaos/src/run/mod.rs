@@ -204,7 +204,7 @@ async fn finish_workloads(
     display(RunProgress::TimelineEntry(TimelineEntry {
         at_ms: millis(context.clock.elapsed()),
         kind: TimelineEntryKind::Seen,
-        text: "waiting for the app to settle: each region reads everything, and writes again".into(),
+        text: "waiting for the app to settle: each region checks the data, and writes again".into(),
     }));
 
     Ok(join_all(workloads.into_iter().map(|workload| workload.finish(&exempt, &state.regions))).await)
