@@ -7,7 +7,6 @@ use std::time::Duration;
 use serde_json::Value;
 
 use crate::example::{Example, TIMEOUT, print_plan};
-use crate::support::cluster::json_string;
 use crate::support::process::{ChildGuard, signal};
 use crate::support::{now, run_alone, run_beside_one_other};
 
