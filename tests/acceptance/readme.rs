@@ -15,7 +15,7 @@ use crate::support::{Request, TIMEOUT, eventually};
 const README: &str = include_str!("../../README.md");
 /// The time in which a person reads an answer and pastes the next command.
 const PAUSE: Duration = Duration::from_secs(10);
-/// The time limit of a command. The search of `explore` takes five minutes on an idle host.
+/// The time limit of a command. The search of `explore` takes three minutes on an idle host.
 const DEADLINE: Duration = Duration::from_secs(15 * 60);
 
 /// A command of a transcript, and the lines that the README shows below it.
