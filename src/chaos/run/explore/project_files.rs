@@ -31,7 +31,6 @@ struct Version {
 
 impl ProjectFiles {
     pub(super) fn read(roots: &[PathBuf], state: &Path) -> Self {
-        let canonical = |path: &Path| path.canonicalize().unwrap_or_else(|_| path.to_owned());
         let mut roots = Vec::from_iter(roots.iter().map(|root| canonical(root)));
         roots.sort();
         roots.dedup_by(|inner, outer| inner.starts_with(outer));
@@ -81,6 +80,13 @@ impl ProjectFiles {
     }
 }
 
+/// The directory of the clusters may not exist yet, so only the part of a path that does is resolved.
+fn canonical(path: &Path) -> PathBuf {
+    let path = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
+    let resolve = |start: &Path| Some(start.canonicalize().ok()?.join(path.strip_prefix(start).ok()?));
+    path.ancestors().find_map(resolve).unwrap_or_else(|| path.clone()).components().collect()
+}
+
 fn is_log_or_cache(entry: &DirEntry) -> bool {
     let name = entry.file_name().to_string_lossy().to_lowercase();
     if entry.file_type().is_dir() {
@@ -102,7 +108,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let root = directory.path().join("logs");
         write(&root, "web/app.py");
-        let files = ProjectFiles::read(&[root.join("web"), root.clone()], &root.join("state"));
+        let files = ProjectFiles::read(&[root.join("web"), root.clone()], &root.join("web/../state"));
         action(&root);
         files.change()
     }
