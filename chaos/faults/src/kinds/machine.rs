@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use skein_api_types::SeenMachineJson;
 use skein_model::app_faults::{AppEffect, AppFault, MachineFilter, Selector};
 use skein_model::isolation::Isolation;
+use skein_model::machine::MachineState;
 use skein_model::node_faults::NodeFaults;
 use skein_model::random::Seed;
 use skein_model::{MachineId, NodeName, ProcessGroup};
@@ -213,6 +214,10 @@ impl Family for Machine {
         now.machines().into_iter().filter(|(_, seen)| is_selected(seen)).find_map(|(id, seen)| {
             if let MachineFault::Slow { share } = self.effect {
                 return confirm_slow_machine(id, share, before, now);
+            }
+            // Its start is held, which shows also if no node has answered just before the fault.
+            if self.effect == MachineFault::StayDown && seen.state == MachineState::Starting {
+                return Some(format!("Machine {id} ({}) is {}", seen.region, seen.state));
             }
             let was = before.machine(id)?;
             if was.healthy && !seen.healthy {

@@ -1,5 +1,7 @@
 //! Tests of how faults are confirmed and healed, and of the agreement of the nodes afterwards.
 
+use skein_model::machine::MachineState;
+
 use super::*;
 
 #[test]
@@ -56,6 +58,22 @@ fn crash_is_confirmed_although_its_node_was_late_in_the_observation_before() {
     observed.state.on_observation(observation);
 
     assert!(observed.end().faults[0].seen.is_some());
+}
+
+#[test]
+fn lasting_crash_is_confirmed_by_the_held_start_without_an_earlier_report() {
+    for (state, is_confirmed) in [(MachineState::Starting, true), (MachineState::Started, false)] {
+        let mut observed = Observed::new("fault = [{ at = '3s', for = '5s', inject = 'crash hello lhr' }]");
+        observed.state.on_observation(Observation::default());
+        let mut observation = healthy_cluster(3_250);
+        for machine in observation.nodes.values_mut().flatten().flat_map(|report| &mut report.machines) {
+            machine.state = state;
+        }
+
+        observed.fault(3_000, 8_000, [observation]);
+
+        assert_eq!(observed.end().faults[0].seen.is_some(), is_confirmed);
+    }
 }
 
 #[test]
