@@ -84,7 +84,8 @@ impl Example {
 pub(crate) fn print_plan<'j>(title: &str, json: &'j Value) -> &'j [Value] {
     let plan = json["plan"].as_array().unwrap();
     for row in plan {
-        eprintln!("{title}: {}: {}", json_string(&row["fault"]), json_string(&row["status"]));
+        let reason = row["reason"].as_str().unwrap_or_default();
+        eprintln!("{title}: {}: {} {reason}", json_string(&row["fault"]), json_string(&row["status"]));
     }
     plan
 }

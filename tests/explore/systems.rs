@@ -86,7 +86,7 @@ fn sentinel_with_wait_keeps_writes_in_a_partition() {
 
 #[test]
 fn search_finds_the_loss_of_sentinel_and_shrinks_it_to_one_fault() {
-    run_beside_one_other();
+    run_alone();
     let sentinel = system("sentinel");
     let json = sentinel.chaos("explore", &sentinel.scenario, 1);
 
@@ -97,7 +97,7 @@ fn search_finds_the_loss_of_sentinel_and_shrinks_it_to_one_fault() {
 
 #[test]
 fn search_passes_sentinel_with_wait() {
-    run_beside_one_other();
+    run_alone();
     assert_safe_setting_passes_the_plan("sentinel");
 }
 

@@ -1,6 +1,6 @@
 #!/bin/bash
 # Runs a Redis server and a sentinel. With SAFE=true, the server syncs each write to its volume.
-# FIRST_PRIMARY names the region of the first primary; without it, that differs from cluster to cluster.
+# Sentinel elects no first primary, so FIRST_PRIMARY names its region.
 set -euo pipefail
 cd /data
 
@@ -8,17 +8,11 @@ address_in() {
   until getent ahostsv6 "$1.$FLY_APP_NAME.internal" | awk 'NR == 1 { print $1 }'; do sleep 0.1; done
 }
 
-# Sentinel elects no first primary. The ids of Machines are random, so all members choose the one with the lowest.
-draw_region() {
-  until dig +short TXT "vms.$FLY_APP_NAME.internal" | tr -d '"' | tr , '\n' | sort |
-    awk 'NR == 1 { region = $2 } END { if (NR != 3) exit 1; print region }'; do sleep 0.1; done
-}
-
 # Both programs record each failover in their files, so these are written only once. A Machine keeps its address.
 configure() {
   local members=() region member primary
   for region in iad lhr nrt; do members+=("$(address_in "$region")"); done
-  primary=$(address_in "${FIRST_PRIMARY:-$(draw_region)}")
+  primary=$(address_in "$FIRST_PRIMARY")
 
   cat > server.conf <<END
 bind $FLY_PRIVATE_IP
