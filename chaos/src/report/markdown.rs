@@ -1,6 +1,6 @@
 //! A summary in GitHub's Markdown, for a pull request or the page of a job.
 //!
-//! What apps have printed stands only in fenced blocks, where it can mention nobody and link to nothing.
+//! App output appears only in fenced code blocks, so that it cannot mention a user or create a link.
 
 use super::text::without_forbidden_characters;
 use crate::explore::{Status, Summary};

@@ -1,6 +1,7 @@
 //! Claims: all clients ask for one key at the same time, and only some of them may get it.
 //!
-//! Only acknowledged claims count. An app that grants a key too often is wrong whatever it has stored.
+//! The check counts the claims that the app has acknowledged, and reads no database. An app that tells too
+//! many clients that they have won a key is wrong, whatever it has stored.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
