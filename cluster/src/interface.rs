@@ -63,6 +63,16 @@ pub trait OpenConnections: fmt::Debug + Send + Sync {
     fn list(&self) -> BoxFuture<'_, io::Result<Vec<FlowAddresses>>>;
 }
 
+/// Has the runtime report when a non-blocking TUN descriptor can be read.
+///
+/// # Errors
+/// An error if the runtime cannot watch the descriptor.
+pub fn watch_device(device: OwnedFd) -> io::Result<AsyncFd<File>> {
+    #[allow(unsafe_code, reason = "the file keeps its descriptor open until it is dropped")]
+    let device = unsafe { AsyncFd::register_with_interest(File::from(device), Interest::READABLE) }?;
+    Ok(device)
+}
+
 /// The network interface of a Machine, open while the Machine's process runs.
 #[derive(Debug)]
 pub struct Interface {
@@ -92,10 +102,8 @@ impl Interface {
         if has_offloads && let Err(error) = tun::enable_offloads(&device) {
             tracing::warn!(%machine, %error, "the Machine's network is slower, because the kernel refuses offloads");
         }
-        let device = File::from(device);
-        #[allow(unsafe_code, reason = "the file keeps its descriptor open until it is dropped")]
-        let device = unsafe { AsyncFd::register_with_interest(device, Interest::READABLE) }?;
-        Ok(Self { machine, network, address, connections, device: Arc::new(device), has_offloads })
+        let device = Arc::new(watch_device(device)?);
+        Ok(Self { machine, network, address, connections, device, has_offloads })
     }
 
     /// Passes each packet from the Machine to the router until the interface is removed.

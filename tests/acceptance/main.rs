@@ -33,6 +33,7 @@ mod protocols_in_tls;
 mod proxy_protocol;
 mod readme;
 mod slow;
+mod slow_link;
 mod snapshot;
 mod traces;
 mod websockets;

@@ -6,7 +6,9 @@
 use std::fs;
 use std::path::Path;
 use std::process::{Command, Stdio};
+use std::time::Duration;
 
+use crate::slow_link::SlowLink;
 use crate::support::cluster::json_string;
 use crate::support::process::{ChildGuard, program, run};
 use crate::support::{Cluster, TIMEOUT, eventually, skipped};
@@ -160,4 +162,53 @@ fn wireguard_client_reaches_the_private_network_until_removed() {
         );
     }
     assert_eq!(cluster.skein_json(&["wireguard", "list", "--json"]), serde_json::json!([]));
+}
+
+#[test]
+fn first_download_through_flycast_completes_on_a_slow_link_with_a_short_queue() {
+    if let Some(missing) =
+        ["wireguard-go", "wg", "ip", "nsenter", "python3"].into_iter().find(|name| program(name).is_none())
+    {
+        return skipped("WireGuard", &format!("it needs {missing}"));
+    }
+    if !nix::unistd::geteuid().is_root() {
+        return skipped("WireGuard", "it needs root");
+    }
+    let cluster = Cluster::up(&["--regions", "iad", "--isolation", "netns", "--no-demo"]);
+    let config = cluster.environment.path().join("fly.toml");
+    let toml = "app = 'files'\nprimary_region = 'iad'\n[[services]]\nprotocol = 'tcp'\ninternal_port = 8080\nports = [{ port = 80 }]";
+    fs::write(&config, toml).unwrap();
+    let serve = "cd $(mktemp -d); head -c 2000000 /dev/urandom > large; exec python3 -m http.server 8080";
+    cluster
+        .skein(&["deploy", "--flycast", "-c", config.to_str().unwrap(), "--", "sh", "-c", serve])
+        .expect_success();
+
+    let file = cluster.environment.path().join("laptop.conf");
+    cluster
+        .skein(&["wireguard", "create", "personal", "iad", "laptop", file.to_str().unwrap()])
+        .expect_success();
+    let text = fs::read_to_string(&file).unwrap();
+    let setting = |key| text.lines().find_map(|line| line.strip_prefix(key)).unwrap();
+    let gateway = setting("Endpoint = ");
+    let link = SlowLink {
+        bits_per_second: 20_000_000,
+        delay: Duration::from_millis(20),
+        queue: Duration::from_millis(20),
+    };
+    let relay = link.start(gateway.parse().unwrap());
+    fs::write(&file, text.replace(gateway, &relay.address.to_string())).unwrap();
+    let laptop = WireGuardClient::with(&file, &format!("ws{:x}", std::process::id()));
+    let url = eventually("the app answers", TIMEOUT, || {
+        let address =
+            laptop.run(&format!("dig +short +time=1 +tries=1 @{} AAAA files.flycast", setting("DNS = ")));
+        let url = format!("http://[{address}]/large");
+        let head = laptop.run(&format!("curl -sSgI -m 5 '{url}'"));
+        if head.contains("200 OK") { Ok(url) } else { Err(head) }
+    });
+
+    // The link needs 0.9 s. A sender that does not slow down for the queue stalls for longer than the deadline.
+    let download = laptop
+        .run(&format!("curl -sSg -m 15 -o /dev/null -w '%{{size_download}} in %{{time_total}} s' {url}"));
+    println!("{download}");
+    assert!(download.starts_with("2000000 in "), "{download}");
 }

@@ -16,6 +16,9 @@ use crate::support::{Cluster, TIMEOUT, eventually};
 
 /// The program of clients and servers.
 const PROGRAM: &str = include_str!("connections.py");
+const SHORT_CONNECTIONS: &str = include_str!("connections/short_connections.py");
+/// The metric that counts the connections in a node's TCP namespace.
+const ENTRIES: &str = "skein_kernel_tcp_connections";
 /// How long the cases may take on one path. It exceeds the deadline of a step, so that the program names the step.
 const CASES_TIMEOUT: Duration = Duration::from_secs(200);
 
@@ -212,8 +215,39 @@ fn connections_of_clients_and_portable_machines_are_like_direct_ones() {
     assert_like_direct_connections(&cluster, &paths);
 }
 
+/// The TCP that ends the connections of Machines at their node.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Stack {
+    Kernel,
+    UserSpace,
+}
+
+/// Restarts the nodes with another stack if necessary, and checks that they have it.
+fn use_stack(cluster: &Cluster, stack: Stack) {
+    for node in cluster.node_names() {
+        if stack == Stack::UserSpace {
+            let file = cluster.data_dir(&node).join("node.toml");
+            fs::write(&file, format!("kernel_tcp = false\n{}", fs::read_to_string(&file).unwrap())).unwrap();
+            cluster.skein(&["node", "restart", &node]).expect_success();
+        }
+        assert_eq!(cluster.metrics_page(&node).contains(ENTRIES), stack == Stack::Kernel, "{node}");
+        let log = fs::read_to_string(cluster.data_dir(&node).join("node.log")).unwrap();
+        let reasons = log.matches("ends TCP connections in user space").count();
+        assert_eq!(reasons, usize::from(stack == Stack::UserSpace), "{log}");
+    }
+}
+
 #[test]
-fn connections_of_machines_with_a_network_are_like_direct_ones() {
+fn connections_that_the_kernel_ends_are_like_direct_ones() {
+    connections_of_machines_with_a_network_are_like_direct_ones(Stack::Kernel);
+}
+
+#[test]
+fn connections_that_end_in_user_space_are_like_direct_ones() {
+    connections_of_machines_with_a_network_are_like_direct_ones(Stack::UserSpace);
+}
+
+fn connections_of_machines_with_a_network_are_like_direct_ones(stack: Stack) {
     crate::support::run_with_load();
     require!(root);
     let (host, other_host) = two_hosts();
@@ -225,6 +259,7 @@ fn connections_of_machines_with_a_network_are_like_direct_ones() {
     let pool = "10.77.9.11,10.77.9.12,10.77.9.13,fd77:9::11,fd77:9::12,fd77:9::13";
     let args = ["--regions", "iad:2", "--no-demo", "--egress-addresses", pool];
     let cluster = Cluster::up_as_user_in_environment(environment, User::Root, &args);
+    use_stack(&cluster, stack);
     deploy_server(&cluster);
     cluster.skein(&["ips", "allocate-v6", "-a", "steps", "--private"]).expect_success();
     for app in ["caller", "fixed"] {
@@ -250,4 +285,47 @@ fn connections_of_machines_with_a_network_are_like_direct_ones() {
         ));
     }
     assert_like_direct_connections(&cluster, &paths);
+}
+
+#[test]
+fn kernel_ends_the_connections_for_ordinary_users_too() {
+    crate::support::run_with_load();
+    require!(root);
+    for user in [User::Nobody, User::WithSubordinateIds] {
+        let cluster = Cluster::up_as_user(user, &["--regions", "iad", "--no-demo"]);
+        use_stack(&cluster, Stack::Kernel);
+        deploy_server(&cluster);
+        cluster.skein(&["ips", "allocate-v6", "-a", "steps", "--private"]).expect_success();
+        let caller = cluster.machines_in("steps", "iad").remove(0);
+        let path = Path::new(format!("Flycast as {user:?}"), Client::Machine(&caller), "steps.flycast", 7000);
+        assert_like_direct_connections(&cluster, &[path]);
+    }
+}
+
+#[test]
+fn short_connections_leave_no_descriptors_and_no_entries() {
+    crate::support::run_with_load();
+    require!(root);
+    let cluster = Cluster::up_as_user(User::Root, &["--regions", "iad"]);
+    cluster.skein(&["ips", "allocate-v6", "-a", "hello", "--private"]).expect_success();
+    let caller = cluster.machines_in("hello", "iad").remove(0);
+    let connect = |rounds: &str| {
+        let mut command = cluster.environment.command();
+        command.args(["--cluster", cluster.name(), "machines", "exec", &caller, "--", "python3", "-c"]);
+        command.args([SHORT_CONNECTIONS, rounds, "fdaa::3", "4280", "hello.flycast", "80"]);
+        let result = run(&mut command, CASES_TIMEOUT);
+        if result.stdout == "done\n" { Ok(()) } else { Err(result) }
+    };
+    let metric = |name| cluster.metric_sum("iad-1", name);
+    eventually("the paths work", TIMEOUT, || connect("1"));
+    let descriptors = metric("process_open_fds");
+
+    connect("300").unwrap();
+
+    assert!(metric(ENTRIES) > 0.0, "entries outlive their sockets");
+    eventually("all is freed", TIMEOUT, || {
+        let left = (metric(ENTRIES), metric("process_open_fds") - descriptors);
+        // The edge keeps a few connections to the Machine, and unused sockets for further ones.
+        if left.0 == 0.0 && left.1 < 20.0 { Ok(()) } else { Err(left) }
+    });
 }

@@ -175,6 +175,9 @@ pub struct NodeConfig {
     /// milliseconds. Default 300,000; a testbed sets 30,000. The leader's value applies.
     #[serde(default = "replace_voter_after_ms")]
     pub replace_voter_after_ms: NonZeroU32,
+    /// Whether Linux's TCP ends the connections of Machines and peers, in a network namespace of the node. Default `true`.
+    #[serde(default = "yes", skip_serializing_if = "Clone::clone")]
+    pub kernel_tcp: bool,
     /// Whether the operator's token can inject faults into this node and its links. Default `true`.
     #[serde(default = "yes", skip_serializing_if = "Clone::clone")]
     pub allow_faults: bool,

@@ -17,6 +17,7 @@ pub mod mappings;
 pub mod recover;
 pub mod secrets;
 pub mod server_ports;
+pub mod tcp_namespace;
 
 mod activity;
 mod api_calls;

@@ -18,7 +18,7 @@ use skein_model::sixpn::PrivateAddress;
 use skein_progress as progress;
 use skein_storage::cluster_store::ClusterStore;
 use skein_supervise::{SupervisorMessage, TaskGroup};
-use skein_wireguard::{Mesh, MeshSecret, NodePeer, PacketRouter, Peer};
+use skein_wireguard::{Mesh, MeshSecret, NodePeer, PacketRouter, Peer, TcpNamespace};
 use tokio_util::sync::CancellationToken;
 
 use super::outside_network::OutsideConnector;
@@ -50,6 +50,7 @@ impl PrivateNetwork {
         identity: &Identity,
         links: LinkTable,
         outside: OutsideConnector,
+        namespace: Option<TcpNamespace>,
         tasks: &TaskGroup,
     ) -> anyhow::Result<Self> {
         let at = socket.local_addr()?;
@@ -65,7 +66,9 @@ impl PrivateNetwork {
         let own = identity.number();
         let cluster_store = outside.egress.cluster_store.clone();
         let supervisor = skein_supervise::spawn(clock::now, None).await?;
-        let router = PacketRouter::new(own, Mesh::new(secret, socket), supervisor, Arc::new(outside));
+        let router =
+            PacketRouter::new(own, Mesh::new(secret, socket), supervisor, Arc::new(outside), namespace)
+                .context("use the TCP namespace")?;
         let filtering = Arc::new(FilteringRouter::new(router.clone(), cluster_store.clone()));
         Ok(Self { router, filtering, endpoint, own, links, cluster_store })
     }
@@ -87,6 +90,18 @@ impl PrivateNetwork {
             }
         })
         .await?;
+        if self.router.has_tcp_namespace() {
+            let router = self.router.clone();
+            supervised_task::add(root, "tcp namespace", move |cancel| {
+                let router = router.clone();
+                async move {
+                    if let Some(Err(error)) = cancel.run_until_cancelled(router.run_tcp_namespace()).await {
+                        tracing::error!(%error, "the interface of the TCP namespace failed");
+                    }
+                }
+            })
+            .await?;
+        }
         let router = self.router.clone();
         let filtering = self.filtering;
         let cluster_store = self.cluster_store;

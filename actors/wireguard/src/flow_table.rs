@@ -284,6 +284,11 @@ impl FlowTable {
 }
 
 impl FlowEntry {
+    /// Counts a further descriptor of the flow; `None` if its client has used up its share.
+    pub(crate) fn take_share(&self) -> Option<Share> {
+        self.table.lock().get_mut(&self.client)?.take_share(Holder::Local(self.client.address()))
+    }
+
     /// Marks the UDP flow as recently used, because the other end sent a datagram.
     pub(crate) fn touch(&self) {
         if let Some(client) = self.table.lock().get_mut(&self.client) {

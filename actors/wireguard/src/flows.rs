@@ -17,6 +17,7 @@ use tokio_util::task::TaskTracker;
 use crate::delivery::Delivery;
 use crate::faults::AppFaults;
 use crate::flow_table::{FlowDelivery, FlowEntry, FlowTable, Protocol};
+use crate::kernel::{self, KernelTcp};
 use crate::outcome::Outcome;
 use crate::outside::{OutboundFlow, OutsideNetwork, UdpEvent, UdpFlow};
 use crate::packets::reply;
@@ -34,6 +35,11 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 /// The connections that may have wide buffers at once. They take up to 128 MiB together.
 const MAX_WIDE_CONNECTIONS: usize = 32;
 
+/// Waits until the table has ended a flow in the namespace. Only repeated SYNs from before its handshake are queued.
+async fn until_ended(mut packets: mpsc::Receiver<Vec<u8>>) {
+    while packets.recv().await.is_some() {}
+}
+
 /// Opens flows. Clones share them.
 #[derive(Clone)]
 pub(crate) struct Flows {
@@ -42,6 +48,8 @@ pub(crate) struct Flows {
     outside: Arc<dyn OutsideNetwork>,
     faults: Arc<AppFaults>,
     policies: Arc<Policies>,
+    /// Ends the connections that clients open. Without it, and for those that this node opens, [`stack`] does.
+    pub(crate) kernel: Option<Arc<KernelTcp>>,
     runtime: Handle,
     /// Tracks the TCP connections that exchange packets. It is closed when the node shuts down.
     connections: TaskTracker,
@@ -56,6 +64,7 @@ impl Flows {
         outside: Arc<dyn OutsideNetwork>,
         faults: Arc<AppFaults>,
         policies: Arc<Policies>,
+        kernel: Option<Arc<KernelTcp>>,
     ) -> Self {
         Self {
             table: FlowTable::default(),
@@ -63,6 +72,7 @@ impl Flows {
             outside,
             faults,
             policies,
+            kernel,
             runtime: Handle::current(),
             connections: TaskTracker::new(),
             wide_connections: Arc::new(Semaphore::new(MAX_WIDE_CONNECTIONS)),
@@ -74,6 +84,11 @@ impl Flows {
         self.connections.close();
         self.table.retain(|_, _, _| false);
         self.connections.wait().await;
+        if let Some(kernel) = &self.kernel
+            && let Err(error) = kernel.flush().await
+        {
+            tracing::warn!(%error, "some connections of Machines were not reset");
+        }
     }
 
     /// Whether [`Self::close`] was called.
@@ -103,45 +118,56 @@ impl Flows {
     }
 
     /// Opens a connection that a client begins with the packet `first`; `false` if the client has too many
-    /// connections to the address, or this one is open already.
+    /// connections, or this one is open already.
     pub(crate) fn open_tcp(&self, client: PrivateAddress, addresses: FlowAddresses, first: Vec<u8>) -> bool {
         let Some((entry, packets)) = self.table.open(client, Protocol::Tcp, addresses) else { return false };
-        let connecting = self.outside.connect(OutboundFlow { caller: client, addresses });
+        // The socket in the namespace is a second descriptor.
+        let share = match self.kernel.as_ref().map(|_| entry.take_share()) {
+            Some(None) => return false,
+            share => share.flatten(),
+        };
+
+        let flow = OutboundFlow { caller: client, addresses };
+        let connecting = self.outside.connect(flow);
         let this = self.clone();
         self.runtime.spawn(async move {
-            let from = client.address();
-            let to = addresses.to;
+            let _share = share;
             let connected = timeout(CONNECT_TIMEOUT, connecting).await;
-            let opened =
-                connected.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())).and_then(|server| {
-                    let opening = Opening::Accept(first.clone());
-                    Ok((
-                        stack::open(
-                            addresses,
-                            opening,
-                            packets,
-                            this.sender(client),
-                            this.wide_buffers(client),
-                        )?,
-                        server,
-                    ))
-                });
-            match opened {
-                Ok(((stream, driver), server)) => {
-                    let ((), spliced) = tokio::join!(this.track(entry, driver), splice(stream, server));
-                    if let Err(error) = spliced {
-                        tracing::debug!(%from, %to, %error, "a connection failed");
-                    }
-                }
-                Err(error) => {
-                    tracing::debug!(%from, %to, %error, "a connection could not be opened");
-                    let is_refused = error.kind() == io::ErrorKind::ConnectionRefused;
-                    let answer = if is_refused { reply::reset(&first) } else { reply::no_route(&first) };
-                    this.delivery.answer(client, answer);
-                }
+            let carried = match connected.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
+                Ok(server) => this.carry(flow, &first, (entry, packets), server).await,
+                Err(error) => Err(this.refuse(client, &first, error)),
+            };
+            if let Err(error) = carried {
+                tracing::debug!(from = %client.address(), to = %addresses.to, %error, "a connection failed");
             }
         });
         true
+    }
+
+    /// Tells a client why the connection that it began with the packet `first` was not opened. Returns `error`.
+    fn refuse(&self, client: PrivateAddress, first: &[u8], error: io::Error) -> io::Error {
+        let is_refused = error.kind() == io::ErrorKind::ConnectionRefused;
+        self.delivery.answer(client, if is_refused { reply::reset(first) } else { reply::no_route(first) });
+        error
+    }
+
+    /// Accepts a client's connection, and continues it in `server`.
+    async fn carry(
+        &self,
+        flow: OutboundFlow,
+        first: &[u8],
+        (entry, packets): (FlowEntry, mpsc::Receiver<Vec<u8>>),
+        server: Box<dyn Stream>,
+    ) -> io::Result<()> {
+        if let Some(kernel) = &self.kernel {
+            return self.track(entry, kernel::carry(kernel, flow, first, server, until_ended(packets))).await;
+        }
+        let OutboundFlow { caller, addresses } = flow;
+        let opening = Opening::Accept(first.to_vec());
+        let opened = stack::open(addresses, opening, packets, self.sender(caller), self.wide_buffers(caller));
+        let (stream, driver) = opened.map_err(|error| self.refuse(caller, first, error))?;
+        let ((), spliced) = tokio::join!(self.track(entry, driver), splice(stream, server));
+        spliced
     }
 
     /// The permit for wide buffers, if the other end is not on this node and one is left.
@@ -158,15 +184,11 @@ impl Flows {
         move |bytes: &[u8]| faults.deliver(client, bytes) != Outcome::Absent
     }
 
-    /// Runs the driver of a TCP stack, and keeps its flow in the table meanwhile.
-    fn track<D: Future<Output = ()>>(
-        &self,
-        entry: FlowEntry,
-        driver: D,
-    ) -> impl Future<Output = ()> + use<D> {
+    /// Runs the future that exchanges the packets of a connection, and keeps its flow in the table meanwhile.
+    fn track<D: Future>(&self, entry: FlowEntry, driver: D) -> impl Future<Output = D::Output> + use<D> {
         self.connections.track_future(async move {
             let _entry = entry;
-            driver.await;
+            driver.await
         })
     }
 

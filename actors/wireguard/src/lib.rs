@@ -10,13 +10,14 @@
 //! |---|---|
 //! | `router` | decides about each packet |
 //! | `flows`, `link_probes` | connections that end at this node; whether the tunnels to other nodes work |
+//! | `kernel` | ends connections in Linux's TCP, in a network namespace of the node |
 //! | `faults` | the faults that `skein chaos` injects between apps |
 //! | `size_probes` | the largest packet that each tunnel carries |
 //! | `delivery` | delivers packets to Machines, peers and other nodes |
 //! | `peer_actor` | the actor of each node and laptop that may have a tunnel |
 //! | `mesh`, `peers` | the tunnels; where users' laptops are |
 //! | `policies`, `flow_table` | network policies; the open connections |
-//! | `service_clients`, `session`, `stack` | the clients of UDP services; the handshakes of a tunnel; TCP |
+//! | `service_clients`, `session`, `stack` | the clients of UDP services; the handshakes of a tunnel; TCP in user space |
 //! | `endpoints`, `outcome`, `outside` | remote sides of tunnels; outcomes; the interface to the binary |
 
 pub mod packets;
@@ -26,6 +27,7 @@ mod endpoints;
 mod faults;
 mod flow_table;
 mod flows;
+mod kernel;
 mod link_probes;
 mod mesh;
 mod outcome;
@@ -41,6 +43,7 @@ mod stack;
 mod stand_in;
 
 pub use endpoints::{MeshSecret, TunnelEndpoint, TunnelRemote};
+pub use kernel::{TcpNamespace, layout};
 pub use mesh::Mesh;
 pub use outside::{OutboundFlow, OutsideNetwork, UdpEvent, UdpFlow};
 pub use peers::{NodePeer, Peer};

@@ -29,6 +29,7 @@ use crate::delivery::Delivery;
 use crate::endpoints::TunnelRemote;
 use crate::faults::{self, AppFaults};
 use crate::flows::Flows;
+use crate::kernel::{KernelTcp, TcpNamespace};
 use crate::link_probes::LinkProbes;
 use crate::mesh::Mesh;
 use crate::outcome::{Outcome, OutcomeCounters};
@@ -79,7 +80,11 @@ impl fmt::Debug for PacketRouter {
 }
 
 impl PacketRouter {
-    /// The router of node `here`. It carries nothing before [`Self::open`].
+    /// The router of node `here`. It carries nothing before [`Self::open`]. Without a `namespace`, it ends TCP
+    /// connections in user space.
+    ///
+    /// # Errors
+    /// If the runtime cannot watch the descriptors of the namespace.
     ///
     /// # Panics
     /// Outside of a Tokio runtime, which runs connections and DNS queries.
@@ -88,19 +93,23 @@ impl PacketRouter {
         mesh: Mesh,
         supervisor: ActorRef<SupervisorMessage>,
         outside: Arc<dyn OutsideNetwork>,
-    ) -> Self {
+        namespace: Option<TcpNamespace>,
+    ) -> io::Result<Self> {
         let mesh = Arc::new(mesh);
         let peer_actors = Arc::new(PeerActors::new(supervisor, Arc::clone(&mesh)));
         let delivery = Arc::new(Delivery::new(here, mesh));
         let policies = Arc::<Policies>::default();
         let faults = Arc::new(AppFaults::new(Arc::clone(&delivery), Arc::clone(&outside)));
-        Self(Arc::new(Inner {
+        let kernel =
+            namespace.map(|namespace| KernelTcp::new(namespace, Arc::clone(&delivery), Arc::clone(&faults)));
+        Ok(Self(Arc::new(Inner {
             probes: LinkProbes::new(Arc::clone(&delivery), Arc::clone(&peer_actors), Arc::clone(&outside)),
             flows: Flows::new(
                 Arc::clone(&delivery),
                 Arc::clone(&outside),
                 Arc::clone(&faults),
                 Arc::clone(&policies),
+                kernel.transpose()?.map(Arc::new),
             ),
             faults,
             delivery,
@@ -112,7 +121,7 @@ impl PacketRouter {
             policies,
             service_clients: ServiceClients::default(),
             opened: CancellationToken::new(),
-        }))
+        })))
     }
 
     /// Lets packets and connections pass. The filters of all Machines must be set.
@@ -300,6 +309,20 @@ impl PacketRouter {
         }
     }
 
+    pub fn has_tcp_namespace(&self) -> bool {
+        self.0.flows.kernel.is_some()
+    }
+
+    /// Delivers the packets of the TCP namespace, and accepts its connections. Returns at once if there is none.
+    ///
+    /// # Errors
+    /// If its interface can't be read.
+    pub async fn run_tcp_namespace(&self) -> io::Result<()> {
+        let Some(kernel) = &self.0.flows.kernel else { return Ok(()) };
+        self.until_open().await;
+        kernel.run().await
+    }
+
     /// Opens a connection on behalf of a Machine of this node without a network of its own. Within the
     /// private network, its source is the Machine's private address.
     ///
@@ -362,6 +385,13 @@ impl PacketRouter {
             "Datagrams that were refused: from unknown senders, not decryptable, or with IPv4 packets.",
             [(vec![], delivery.mesh.refused_count())],
         );
+        if let Some(kernel) = &self.0.flows.kernel {
+            families.gauges(
+                "skein_kernel_tcp_connections",
+                "Connections of Machines and peers that Linux's TCP ends at this node, until 5 s after their end.",
+                [(vec![], kernel.entry_count() as f64)],
+            );
+        }
         self.0.faults.add_metrics(&mut families);
         families
     }
@@ -384,8 +414,8 @@ impl PacketRouter {
         }
     }
 
-    /// Passes a frame to another Machine of this node without splitting it. Returns `false` for any other destination,
-    /// and during faults, which act on single packets.
+    /// Passes a frame to another Machine of this node or to the TCP namespace, without splitting it. Returns `false` for
+    /// any other destination, and during faults, which act on single packets.
     pub fn route_frame(&self, from: &Interface, frame: TcpFrame<'_>) -> bool {
         let Some(outcome) = self.0.route_local_frame(from.address, frame) else { return false };
         self.0.outcomes.add_many(outcome, frame.segments);

@@ -41,7 +41,7 @@ impl Shares {
     }
 }
 
-/// Counts one connection until it is dropped.
+/// Counts one descriptor until it is dropped.
 #[derive(Debug)]
 pub struct Share(Holder);
 

@@ -1,6 +1,10 @@
 //! The offloads of a TUN interface: the kernel passes up to 64 KiB of a TCP connection as one packet, and leaves
 //! checksums to the reader. Such a packet follows a `virtio_net_hdr`. Machines choose all of these bytes.
 
+mod readdress;
+
+pub use readdress::{ADDRESSED, addresses, readdress};
+
 /// The length of a `virtio_net_hdr`: flags, kind of segmentation, and four numbers of 16 bits.
 pub const HEADER: usize = 10;
 /// The longest packet, with its header.
@@ -40,6 +44,15 @@ fn sum(bytes: &[u8], start: u16) -> u16 {
 
 fn put(bytes: &mut [u8], at: usize, value: u16) {
     bytes[at..at + 2].copy_from_slice(&value.to_be_bytes());
+}
+
+/// Where the TCP header of a packet would begin, if it follows an IP header without options and is no fragment.
+fn tcp_offset(packet: &[u8]) -> Option<usize> {
+    match packet {
+        [0x45, _, _, _, _, _, 0 | 0x40, 0, _, TCP, ..] => Some(IPV4_HEADER),
+        [0x60..=0x6f, _, _, _, _, _, TCP, ..] => Some(IPV6_HEADER),
+        _ => None,
+    }
 }
 
 /// Where the parts of a TCP packet begin. Its methods take packets that have at least `payload` bytes.
@@ -126,7 +139,7 @@ fn segment(layout: Layout, packet: &mut [u8], size: usize, take: &mut dyn FnMut(
     }
 }
 
-/// A frame with data or an acknowledgement of an open TCP connection over IPv6, which another interface can take as it is.
+/// A frame with data or an acknowledgement of an open TCP connection, which another interface can take as it is.
 #[derive(Debug, Clone, Copy)]
 pub struct TcpFrame<'a> {
     frame: &'a [u8],
@@ -141,19 +154,21 @@ impl<'a> TcpFrame<'a> {
     pub fn parse(frame: &'a [u8]) -> Option<Self> {
         let (header, packet) = frame.split_first_chunk::<HEADER>()?;
         let number = |at: usize| usize::from(u16::from_ne_bytes([header[at], header[at + 1]]));
-        let [0x60..=0x6f, _, _, _, _, _, TCP, ..] = packet else { return None };
-        let tcp = packet.get(IPV6_HEADER..IPV6_HEADER + TCP_HEADER)?;
-        let headers = IPV6_HEADER + usize::from(tcp[12] >> 4) * 4;
+        let start = tcp_offset(packet)?;
+        let tcp = packet.get(start..start + TCP_HEADER)?;
+        let headers = start + usize::from(tcp[12] >> 4) * 4;
         let payload = packet.len().checked_sub(headers)?;
-        let (segments, size) = match (header[1], number(4)) {
-            (NO_SEGMENTS, _) => (1, payload),
-            (TCP_V6, size @ 1..) if size < payload => (payload.div_ceil(size), size),
+        let (segments, size) = match (header[1], start, number(4)) {
+            (NO_SEGMENTS, ..) => (1, payload),
+            (TCP_V4, IPV4_HEADER, size @ 1..) | (TCP_V6, IPV6_HEADER, size @ 1..) if size < payload => {
+                (payload.div_ceil(size), size)
+            }
             _ => return None,
         };
         // The receiving kernel may write the checksum where the header says, which must not be an address or a port.
-        let is_plain = (header[0], number(6), number(8)) == (NEEDS_CHECKSUM, IPV6_HEADER, CHECKSUM)
+        let is_plain = (header[0], number(6), number(8)) == (NEEDS_CHECKSUM, start, CHECKSUM)
             && number(2) <= packet.len()
-            && headers >= IPV6_HEADER + TCP_HEADER
+            && headers >= start + TCP_HEADER
             && tcp[FLAGS] & !PSH == ACK;
         is_plain.then_some(Self { frame, segments, longest: headers + size })
     }

@@ -43,7 +43,7 @@ use crate::socks::SocksSecrets;
 use crate::stall::Stall;
 use crate::trusted_roots::TrustedRoots;
 use crate::udp_flows::nat::Nat;
-use crate::{autostop, dns, machine_api, outside_address, secrets};
+use crate::{autostop, dns, machine_api, outside_address, secrets, tcp_namespace};
 
 /// The services of the node. No client and no other node can reach them yet.
 pub(super) struct Services {
@@ -145,8 +145,16 @@ impl Services {
         // Machines that outlive a restart keep these secrets, which are of use only on this server.
         let socks_secrets = SocksSecrets::new(&identity.data_key().only_first());
         let proxy_secrets = socks_secrets.clone();
-        let private =
-            PrivateNetwork::new(wireguard, identity, cluster.table.clone(), outside.clone(), tasks).await?;
+        let namespace = tcp_namespace::obtain(config, isolation).await;
+        let private = PrivateNetwork::new(
+            wireguard,
+            identity,
+            cluster.table.clone(),
+            outside.clone(),
+            namespace,
+            tasks,
+        )
+        .await?;
         let mut init = InitProgram::new(OWN_PROGRAM, data_dir);
         for path in &config.hide_from_machines {
             init.hidden.push(std::path::absolute(path).context("find `hide_from_machines`")?);

@@ -43,6 +43,28 @@ pub(crate) fn parse_ip(bytes: &[u8]) -> Option<(IpAddr, IpAddr, IpProtocol, &[u8
     Some((packet.src_addr().into(), packet.dst_addr().into(), packet.next_header(), payload))
 }
 
+/// What a TCP segment does to its connection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Control {
+    /// It has a SYN and no acknowledgement.
+    Opens {
+        sequence: u32,
+    },
+    Resets,
+    Continues,
+}
+
+/// Reads the flags of a packet that [`read`] has found to be TCP.
+pub(crate) fn tcp_control(bytes: &[u8]) -> Control {
+    match parse_ip(bytes).and_then(|(.., payload)| TcpPacket::new_checked(payload).ok()) {
+        Some(segment) if segment.rst() => Control::Resets,
+        Some(segment) if segment.syn() && !segment.ack() => {
+            Control::Opens { sequence: segment.seq_number().0.cast_unsigned() }
+        }
+        Some(_) | None => Control::Continues,
+    }
+}
+
 /// The port of an ICMPv6 error with which a Machine refuses a UDP datagram, because no program listens there on IPv6.
 /// `None` for any other packet.
 pub fn refused_udp_port(bytes: &[u8]) -> Option<u16> {

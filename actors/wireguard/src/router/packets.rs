@@ -144,22 +144,52 @@ impl Inner {
         }
     }
 
-    /// Routes a frame between two interfaces of this node. Its packets have the same addresses, ports and kind, so one
-    /// decision holds for all. Returns `None`, and has no effect, if they have to be routed one by one.
+    /// Routes a frame to another interface of this node, or to the namespace that ends its connection. Its packets have
+    /// the same addresses, ports and kind, so one decision holds for all. Returns `None`, and has no effect, if they have
+    /// to be routed one by one.
     pub(super) fn route_local_frame(&self, sender: Ipv6Addr, frame: TcpFrame<'_>) -> Option<Outcome> {
+        if self.faults.is_active() || frame.longest > sixpn::MTU as usize {
+            return None;
+        }
+        let from = PrivateAddress::of(sender)?;
         let bytes = frame.packet();
-        let PacketAction::Here { from, to } = packet::route(bytes, Origin::Own(sender), self.delivery.here)
-        else {
-            return None;
+        let action = packet::route(bytes, Origin::Own(sender), self.delivery.here);
+        let interface = match action {
+            PacketAction::Here { to, .. } => self.delivery.interface(to),
+            PacketAction::Flycast(to) if self.outside.serves_flycast(to) => None,
+            PacketAction::Server(_) | PacketAction::Outside(_) => None,
+            PacketAction::Flycast(_) | PacketAction::Node(_) | PacketAction::Drop(_) => return None,
         };
-        let interface = self.delivery.interface(to)?;
-        if self.faults.is_active() || frame.longest > sixpn::MTU as usize || !interface.has_offloads() {
-            return None;
+
+        match interface {
+            Some(interface) if interface.has_offloads() => {
+                Some(self.pass_frame_if_permitted(from, action, bytes, || {
+                    self.answer_if_absent(
+                        from,
+                        bytes,
+                        outcome_of_write(&interface, interface.deliver_frame(frame)),
+                    )
+                }))
+            }
+            Some(_) => None,
+            None => {
+                let pass = self.flows.kernel.as_ref()?.prepare_frame(from, frame)?;
+                Some(self.pass_frame_if_permitted(from, action, bytes, pass))
+            }
         }
-        if !self.policies.permits_sent(from, to, bytes) || !self.policies.permits_received(to, from, bytes) {
-            return Some(self.answer(from, reply::reset_offloaded(bytes), Outcome::Denied));
-        }
-        Some(self.answer_if_absent(from, bytes, outcome_of_write(&interface, interface.deliver_frame(frame))))
+    }
+
+    /// Calls `pass`, or resets the connection if a policy of the sender or of the receiver denies the frame.
+    fn pass_frame_if_permitted(
+        &self,
+        from: PrivateAddress,
+        action: PacketAction,
+        bytes: &[u8],
+        pass: impl FnOnce() -> Outcome,
+    ) -> Outcome {
+        let is_denied = !self.permits(from, action, bytes)
+            || matches!(action, PacketAction::Here { to, .. } if !self.policies.permits_received(to, from, bytes));
+        if is_denied { self.answer(from, reply::reset_offloaded(bytes), Outcome::Denied) } else { pass() }
     }
 
     /// Whether the policies of a Machine permit a packet that it sends. They do not apply to DNS and to the
@@ -292,6 +322,11 @@ impl Inner {
     ) -> Option<Outcome> {
         let is_open = match transport::read(bytes) {
             TransportPacket::Tcp { addresses, begins } => {
+                if let Some(kernel) = &self.flows.kernel
+                    && let Some(outcome) = kernel.pass(from, addresses, bytes)
+                {
+                    return Some(outcome);
+                }
                 match self.flows.pass(from, Protocol::Tcp, addresses, bytes) {
                     FlowDelivery::Queued => return Some(Outcome::Carried),
                     FlowDelivery::Full => return Some(Outcome::Full),

@@ -1,10 +1,10 @@
 //! smoltcp writes the packets that are expected.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use proptest::prelude::*;
 use smoltcp::phy::ChecksumCapabilities;
-use smoltcp::wire::{IpProtocol, IpRepr, TcpControl, TcpPacket, TcpRepr, TcpSeqNumber};
+use smoltcp::wire::{IpProtocol, IpRepr, Ipv4Packet, TcpControl, TcpPacket, TcpRepr, TcpSeqNumber};
 
 use super::*;
 
@@ -125,6 +125,7 @@ fn only_plain_frames_of_open_connections_stay_whole() {
     for control in [TcpControl::Syn, TcpControl::Fin, TcpControl::Rst] {
         assert!(TcpFrame::parse(&frame(TCP_V6, 100, &data(false, control))).is_none(), "{control:?}");
     }
+    assert!(TcpFrame::parse(&frame(TCP_V4, 100, &data(false, TcpControl::None))).is_none());
     assert!(TcpFrame::parse(&frame(TCP_V4, 100, &data(true, TcpControl::None))).is_none());
     assert!(TcpFrame::parse(&frame(TCP_V6, 0, &data(false, TcpControl::None))).is_none());
     // The header's flags, kind, length and two offsets; the protocol; the length of TCP's header.
@@ -134,4 +135,61 @@ fn only_plain_frames_of_open_connections_stay_whole() {
         assert!(TcpFrame::parse(&changed).is_none(), "{at}");
     }
     assert!((0..HEADER + 60).all(|length| TcpFrame::parse(&plain[..length]).is_none()));
+}
+
+/// A frame of two segments as the kernel passes it, with an incomplete checksum.
+fn large_frame(is_ipv4: bool, data: &[u8]) -> Vec<u8> {
+    let mut joined = Joined::default();
+    assert!(joined.add(&packet(is_ipv4, 1, 0, TcpControl::None, data)));
+    assert!(joined.add(&packet(is_ipv4, 1, data.len() as i32, TcpControl::Psh, data)));
+    let mut frame = Vec::new();
+    joined.finish(|bytes| frame = bytes.to_vec());
+    frame
+}
+
+#[test]
+fn large_frames_of_both_families_stay_whole() {
+    for (is_ipv4, longest) in [(true, 140), (false, 160)] {
+        let frame = large_frame(is_ipv4, &[1; 100]);
+        let frame = TcpFrame::parse(&frame).unwrap();
+        assert_eq!((frame.segments, frame.longest), (2, longest));
+    }
+}
+
+proptest! {
+    #[test]
+    fn readdressed_frame_has_the_new_addresses_and_right_checksums(
+        is_ipv4: bool, is_offloaded: bool, ips: [u128; 2], ports: [u16; 2], data in prop::collection::vec(any::<u8>(), 1..100),
+    ) {
+        let ip = |bits: u128| if is_ipv4 { IpAddr::V4((bits as u32).into()) } else { IpAddr::V6(bits.into()) };
+        let [from, to] = [0, 1].map(|end| SocketAddr::new(ip(ips[end]), ports[end]));
+        let single = [&[0; HEADER], &packet(is_ipv4, 1, 0, TcpControl::Psh, &data)[..]].concat();
+        let mut frame = if is_offloaded { large_frame(is_ipv4, &data) } else { single };
+
+        let start = ADDRESSED.min(frame.len());
+        readdress(&mut frame[..start], from, to).unwrap();
+
+        prop_assert_eq!(addresses(&frame), Some((from, to)));
+        // The kernel completes the checksum that the frame has, which `split` does only for single packets.
+        frame[1] = NO_SEGMENTS;
+        let packet = split_all(frame).remove(0);
+        let tcp = TcpPacket::new_checked(&packet[if is_ipv4 { IPV4_HEADER } else { IPV6_HEADER }..]).unwrap();
+        prop_assert!(tcp.verify_checksum(&from.ip().into(), &to.ip().into()));
+        prop_assert!(tcp.payload().starts_with(&data));
+        prop_assert!(!is_ipv4 || Ipv4Packet::new_checked(&packet).unwrap().verify_checksum());
+    }
+}
+
+#[test]
+fn packet_with_options_or_of_another_kind_is_not_readdressed() {
+    let [v4, v6]: [SocketAddr; 2] = ["10.0.0.1:1", "[fd00::1]:1"].map(|address| address.parse().unwrap());
+    let plain = large_frame(true, &[1; 100]);
+    assert_eq!(readdress(&mut plain.clone(), v6, v6), None);
+    assert!((0..HEADER + 40).all(|length| readdress(&mut plain.clone()[..length], v4, v4).is_none()));
+    // Options; a fragment; UDP.
+    for (at, value) in [(0, 0x46), (6, 0x20), (9, 17)] {
+        let mut changed = plain.clone();
+        changed[HEADER + at] = value;
+        assert_eq!(readdress(&mut changed, v4, v4), None, "{at}");
+    }
 }

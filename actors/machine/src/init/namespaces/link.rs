@@ -15,8 +15,8 @@ pub(super) use skein_tun::open_device;
 const NAME: &str = "eth0";
 /// The index of the loopback interface, which is the first one in every network namespace.
 const LOOPBACK: u32 = 1;
-/// The packets that can wait for the node; further ones are lost. A TCP connection that ends at the node has up to 48
-/// in flight, so the default of 500 suffices for only ten of them.
+/// The packets that can wait for the node; further ones are lost. A TCP connection can have dozens in flight, so the
+/// default of 500 suffices for only about ten of them.
 const QUEUE_LENGTH: u32 = 2_048;
 
 pub(super) fn make_interface(device: &OwnedFd) -> io::Result<()> {
