@@ -26,6 +26,7 @@ mod install;
 mod instrumented_apps;
 mod litefs;
 mod lost_server;
+mod outside_database;
 mod pebble;
 mod postgres;
 mod prometheus;

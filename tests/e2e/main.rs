@@ -43,6 +43,7 @@ mod images;
 mod interrupted;
 mod isolation;
 mod keep_alive;
+mod kept_connections;
 mod keys;
 mod lifecycle;
 mod links;

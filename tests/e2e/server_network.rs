@@ -9,23 +9,29 @@ use std::process::Stdio;
 use serde_json::{Value, json};
 
 use crate::external_hosts::{command_in, two_hosts};
-use crate::support::cluster::{TestEnvironment, allow_all_users, json_string};
+use crate::support::cluster::{TestEnvironment, User, allow_all_users, json_string};
 use crate::support::process::{ChildGuard, pids_with_env, run, signal, write_program};
 use crate::support::{TIMEOUT, eventually};
 
 /// A node with Machines in namespaces, on a host whose only neighbour is `other_host`.
-struct Server {
+pub(crate) struct Server {
     node: Option<ChildGuard>,
     environment: TestEnvironment,
-    host: ChildGuard,
+    user: User,
+    pub(crate) host: ChildGuard,
     other_host: ChildGuard,
 }
 
 impl Server {
-    fn start(adopt_grace_ms: u32) -> Self {
+    pub(crate) fn start(adopt_grace_ms: u32) -> Self {
+        Self::start_as(User::Root, adopt_grace_ms)
+    }
+
+    pub(crate) fn start_as(user: User, adopt_grace_ms: u32) -> Self {
         let (host, other_host) = two_hosts();
-        let routes = "ip route add local 10.88.0.0/28 dev lo; ip route add local 2001:db8:88::/64 dev lo";
-        run(command_in(&host, "sh").args(["-ec", routes]), TIMEOUT).expect_success();
+        let set_up = "ip route add local 10.88.0.0/28 dev lo; ip route add local 2001:db8:88::/64 dev lo; \
+                      echo 0 > /proc/sys/net/ipv4/ip_unprivileged_port_start";
+        run(command_in(&host, "sh").args(["-ec", set_up]), TIMEOUT).expect_success();
         let mut environment = TestEnvironment::new();
         environment.netns_pid = Some(host.pid());
         let data = environment.path().join("data");
@@ -36,14 +42,14 @@ impl Server {
              [dns]\nupstreams = []\n[acme]\nresolvers = [\"127.0.0.1:9\"]\n"
         );
         fs::write(environment.path().join("node.toml"), toml).unwrap();
-        let mut server = Self { node: None, environment, host, other_host };
+        let mut server = Self { node: None, environment, user, host, other_host };
         server.set_system_state("running");
         server.start_node();
         server.call("POST", "/v1/apps", &json!({"app_name": "box", "org_slug": "personal"}));
         server
     }
 
-    fn path(&self, name: &str) -> PathBuf {
+    pub(crate) fn path(&self, name: &str) -> PathBuf {
         self.environment.path().join(name)
     }
 
@@ -55,12 +61,12 @@ impl Server {
     fn spawn_node(&self) -> ChildGuard {
         let log = fs::File::options().create(true).append(true).open(self.path("node.log")).unwrap();
         let path = format!("{}:{}", self.environment.path().display(), crate::support::env("PATH").unwrap());
-        let mut command = self.environment.command();
+        let mut command = self.environment.command_as_user(self.user);
         command.args(["node", "run", "--config"]).arg(self.path("node.toml")).env("PATH", path);
         ChildGuard::start(command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log))
     }
 
-    fn start_node(&mut self) {
+    pub(crate) fn start_node(&mut self) {
         self.node = Some(self.spawn_node());
         eventually("the node is ready", TIMEOUT, || {
             let ready =
@@ -70,13 +76,26 @@ impl Server {
     }
 
     /// Sends the node a signal, and waits until it has ended.
-    fn end_node(&mut self, name: &str) {
+    pub(crate) fn end_node(&mut self, name: &str) {
         let mut node = self.node.take().unwrap();
         signal(node.pid(), name);
         eventually("the node ends", TIMEOUT, || node.0.try_wait().unwrap().ok_or("it runs"));
     }
 
-    fn call(&self, method: &str, path: &str, body: &Value) -> Value {
+    pub(crate) fn restart_node(&mut self) {
+        self.end_node("TERM");
+        self.start_node();
+    }
+
+    /// Runs a command of the operator.
+    pub(crate) fn skein(&self, args: &[&str]) {
+        let token = fs::read_to_string(self.path("data/operator.token")).unwrap();
+        let mut command = self.environment.command();
+        command.env("SKEIN_API_URL", "http://127.0.0.1:4280").env("SKEIN_API_TOKEN", token.trim());
+        run(command.args(args), TIMEOUT).expect_success();
+    }
+
+    pub(crate) fn call(&self, method: &str, path: &str, body: &Value) -> Value {
         let token = fs::read_to_string(self.path("data/operator.token")).unwrap();
         let header = format!("authorization: Bearer {}", token.trim());
         let url = format!("http://127.0.0.1:4280{path}");
@@ -102,11 +121,11 @@ impl Server {
     }
 
     /// Creates a Machine, and returns its id.
-    fn create_machine(&self, program: &str, more: Value) -> String {
+    pub(crate) fn create_machine(&self, program: &str, more: Value) -> String {
         json_string(&self.call("POST", "/v1/apps/box/machines", &self.config(program, more))["id"])
     }
 
-    fn start_on_other_host(&self, program: &str) -> ChildGuard {
+    pub(crate) fn start_on_other_host(&self, program: &str) -> ChildGuard {
         ChildGuard::start(command_in(&self.other_host, "python3").args(["-c", &self.with_notes(program)]))
     }
 
@@ -114,12 +133,12 @@ impl Server {
         fs::read_to_string(self.path("notes")).unwrap().lines().map(str::to_owned).collect()
     }
 
-    fn count(&self, note: &str) -> usize {
+    pub(crate) fn count(&self, note: &str) -> usize {
         self.notes().iter().filter(|line| *line == note).count()
     }
 
     #[track_caller]
-    fn wait_for(&self, note: &str, count: usize) {
+    pub(crate) fn wait_for(&self, note: &str, count: usize) {
         eventually(&format!("{count} times {note:?}"), TIMEOUT, || {
             if self.count(note) >= count { Ok(()) } else { Err(self.notes()) }
         });
@@ -137,7 +156,7 @@ impl Drop for Server {
 }
 
 /// Accepts connections, sends nothing, and notes how each one ends.
-const SILENT_SERVER: &str = "
+pub(crate) const SILENT_SERVER: &str = "
 def wait(connection):
     try: connection.recv(1); note('server: end')
     except ConnectionResetError: note('server: reset')
@@ -145,7 +164,7 @@ listener = socket.create_server(('::', 7000), family=socket.AF_INET6, dualstack_
 while True: threading.Thread(target=wait, args=(listener.accept()[0],)).start()";
 
 /// Waits on connections to the other host and to the node's API, and opens each again when it is reset.
-const SUBSCRIBER: &str = "
+pub(crate) const SUBSCRIBER: &str = "
 def subscribe(*to):
     while True:
         try: connection = socket.create_connection(to)
@@ -157,7 +176,7 @@ for to in ('10.77.9.2', 7000), ('fd77:9::2', 7000), ('fdaa::3', 4280): threading
 time.sleep(1000)";
 
 #[test]
-fn waiting_connections_are_reset_at_both_ends_when_the_node_crashes_or_restarts() {
+fn waiting_connections_are_reset_at_both_ends_when_the_node_crashes_or_stops() {
     require!(root);
     let mut server = Server::start(60_000);
     let _other = server.start_on_other_host(SILENT_SERVER);
@@ -171,8 +190,8 @@ fn waiting_connections_are_reset_at_both_ends_when_the_node_crashes_or_restarts(
     server.wait_for("server: reset", 2);
     server.wait_for("connected", 6);
 
-    // A node that is terminated does not leave the resets to its successor.
-    server.end_node("TERM");
+    // A node that keeps no connections does not leave the resets to its successor.
+    server.end_node("INT");
     server.wait_for("reset", 6);
     server.wait_for("server: reset", 4);
     server.start_node();

@@ -98,7 +98,10 @@ impl TestEnvironment {
                       echo games:200000:65536 >$dir/ids; \
                       for file in /etc/subuid /etc/subgid; do mount --bind $dir/ids $file; done; \
                       exec setpriv --reuid $user --regid $(id -g $user) --clear-groups \"$@\"";
-        let mut command = Command::new("unshare");
+        let mut command = Command::new(if self.netns_pid.is_some() { "nsenter" } else { "unshare" });
+        if let Some(pid) = self.netns_pid {
+            command.args([&format!("--net=/proc/{pid}/ns/net"), "unshare"]);
+        }
         command.args(["--mount", "sh", "-ec", script]).arg(self.path()).args([SKEIN, user]).arg(program);
         self.set_environment(&mut command);
         command.env("HOME", "/tmp");
@@ -224,7 +227,7 @@ impl Cluster {
     }
 
     /// Like [`Self::up_as_user`], but uses the given `environment`.
-    /// Unless `user` is `Root`, the environment's `netns_pid` and `open_files_limit` are ignored.
+    /// Unless `user` is `Root`, the environment's `open_files_limit` is ignored.
     #[track_caller]
     pub(crate) fn up_as_user_in_environment(environment: TestEnvironment, user: User, args: &[&str]) -> Self {
         let mut up = environment.command_as_user(user);

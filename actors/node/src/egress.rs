@@ -120,6 +120,12 @@ impl Egress {
         self.connect(Some(machine), to).await.map(|connection| connection.source)
     }
 
+    /// Whether a Machine may have a connection from an address of this node: one of its pair, or one that no app can get.
+    pub(super) fn permits_source(&self, machine: Option<MachineId>, source: IpAddr) -> bool {
+        !self.is_reserved(source)
+            || self.pair_of(machine).is_some_and(|(_, pair)| pair.addresses.source_for(source) == source)
+    }
+
     /// As [`Self::connect`], by UDP.
     ///
     /// # Errors

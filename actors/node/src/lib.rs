@@ -41,6 +41,7 @@ mod founding;
 mod health;
 mod join;
 mod keeper;
+mod kept_connections;
 mod leftovers;
 mod machine_api;
 mod machine_network;

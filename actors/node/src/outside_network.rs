@@ -116,6 +116,10 @@ impl OutsideNetwork for OutsideConnector {
         Box::pin(async move { this.open_connection(flow).await })
     }
 
+    fn permits_source(&self, machine: PrivateAddress, source: IpAddr) -> bool {
+        self.egress.permits_source(self.machine_with_network(machine).map(|machine| machine.id), source)
+    }
+
     fn respond(&self, edge: NodeNumber, response: ServiceDatagram) {
         if let Some(servers) = self.servers.get() {
             servers.edge.respond(edge, &response);

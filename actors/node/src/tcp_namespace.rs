@@ -17,11 +17,12 @@ use skein_model::isolation::Isolation;
 use skein_model::sixpn;
 use skein_netlink::Netlink;
 use skein_wireguard::{TcpNamespace, layout};
-use socket_keeper::Channel;
+use socket_keeper::{Channel, KeptSockets};
 use socket2::{Domain, Socket, Type};
 use tokio::process::Command;
 
 use crate::config::NodeConfig;
+use crate::kept_connections;
 
 /// The hidden subcommand that runs [`main`].
 pub const SUBCOMMAND: &str = "tcp-namespace";
@@ -72,14 +73,23 @@ fn at(step: &'static str) -> impl FnOnce(io::Error) -> StepError {
     move |error| StepError { step, error }
 }
 
-/// Makes the namespace, or logs why the node has none.
-pub(crate) async fn obtain(config: &NodeConfig, isolation: Isolation) -> Option<TcpNamespace> {
+/// Takes over the namespace of the previous process if it still has connections, or else makes one. Logs why the node has
+/// none.
+pub(crate) async fn obtain(
+    config: &NodeConfig,
+    isolation: Isolation,
+    sockets: &KeptSockets,
+) -> Option<TcpNamespace> {
     const FALLBACK: &str =
         "the node ends TCP connections in user space, which is slow on paths with latency or loss";
+    let kept = kept_connections::take(sockets);
     let made = match isolation {
         _ if !config.kernel_tcp => Err(Unavailable::Disabled),
         Isolation::Portable => Err(Unavailable::Portable),
-        Isolation::Netns => run_process().await,
+        Isolation::Netns => match kept {
+            Some(kept) => Ok(kept),
+            None => run_process().await,
+        },
     };
     match &made {
         Ok(_) => {}
@@ -104,7 +114,7 @@ async fn run_process() -> Result<TcpNamespace, Unavailable> {
     let descriptors = Channel::new(ours)?.receive()?.sockets;
     let [device, listener]: [OwnedFd; 2] =
         descriptors.try_into().map_err(|_| io::Error::from(io::ErrorKind::InvalidData))?;
-    Ok(TcpNamespace { device, listener })
+    Ok(TcpNamespace { device, listener, next_number: 0, connections: Vec::new() })
 }
 
 /// Makes the namespace, and sends its descriptors to the socket that is the standard input.
@@ -119,7 +129,7 @@ pub fn main() -> ExitCode {
     }
 }
 
-fn send(TcpNamespace { device, listener }: &TcpNamespace) -> io::Result<()> {
+fn send(TcpNamespace { device, listener, .. }: &TcpNamespace) -> io::Result<()> {
     Channel::new(io::stdin().as_fd().try_clone_to_owned()?.into())?.send([device, listener], &[], false)
 }
 
@@ -131,7 +141,7 @@ fn make() -> Result<TcpNamespace, StepError> {
         fs::write(format!("/proc/sys/net/ipv4/{name}"), value).map_err(at(name))?;
     }
     let listener = listen().map_err(at("listen"))?;
-    Ok(TcpNamespace { device, listener })
+    Ok(TcpNamespace { device, listener, next_number: 0, connections: Vec::new() })
 }
 
 fn enter() -> io::Result<()> {

@@ -6,18 +6,20 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
+use skein_descriptors::DescriptorShortage;
 use skein_model::policy::Transport;
 use skein_model::sixpn::{FlowAddresses, PrivateAddress};
 use skein_splice::{Stream, splice};
 use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::delivery::Delivery;
 use crate::faults::AppFaults;
 use crate::flow_table::{FlowDelivery, FlowEntry, FlowTable, Protocol};
-use crate::kernel::{self, KernelTcp};
+use crate::kernel::{self, Connection, KeptConnection, KernelTcp, TcpNamespace};
 use crate::outcome::Outcome;
 use crate::outside::{OutboundFlow, OutsideNetwork, UdpEvent, UdpFlow};
 use crate::packets::reply;
@@ -32,6 +34,9 @@ const MAX_PORT_TRIES: usize = 16;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
 /// A UDP flow ends after this time without a datagram. RFC 4787, section 4.3, asks for at least two minutes.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
+/// How long a connection of the previous process waits for its Machine after the router has opened, and how often it looks.
+const ADOPTION_TIMEOUT: Duration = Duration::from_secs(10);
+const ADOPTION_INTERVAL: Duration = Duration::from_millis(10);
 /// The connections that may have wide buffers at once. They take up to 128 MiB together.
 const MAX_WIDE_CONNECTIONS: usize = 32;
 
@@ -91,7 +96,48 @@ impl Flows {
         }
     }
 
-    /// Whether [`Self::close`] was called.
+    /// Accepts no further connections, and pauses those that the next process can continue. `None` if there are none.
+    pub(crate) async fn hand_over(&self) -> io::Result<Option<TcpNamespace>> {
+        let Some(kernel) = &self.kernel else { return Ok(None) };
+        self.connections.close();
+        Ok(Some(kernel.hand_over().await?).filter(|namespace| !namespace.connections.is_empty()))
+    }
+
+    /// Continues a connection of the previous process, once `opened` tells that the policies are known.
+    ///
+    /// # Errors
+    /// If this process has no room for it.
+    pub(crate) fn resume(&self, kept: KeptConnection, opened: CancellationToken) -> io::Result<()> {
+        let OutboundFlow { caller, addresses } = kept.flow;
+        let connection = Connection::resume(self.kernel.as_ref().ok_or(io::ErrorKind::Unsupported)?, kept)?;
+        let source = connection.source()?;
+        let (entry, packets) =
+            self.table.open(caller, Protocol::Tcp, addresses).ok_or_else(DescriptorShortage::error)?;
+        let share = entry.take_share().ok_or_else(DescriptorShortage::error)?;
+
+        let this = self.clone();
+        self.runtime.spawn(self.track(entry, async move {
+            let _share = share;
+            let admitted = async {
+                opened.cancelled().await;
+                Ok(timeout(ADOPTION_TIMEOUT, this.until_adopted(caller, source)).await?)
+            };
+            if let Err(error) = connection.run(admitted, until_ended(packets)).await {
+                tracing::debug!(from = %caller.address(), to = %addresses.to, %error, "a connection failed");
+            }
+        }));
+        Ok(())
+    }
+
+    /// Waits until this process has the interface of a Machine, and knows that it may still connect from `source`.
+    async fn until_adopted(&self, machine: PrivateAddress, source: Option<IpAddr>) {
+        let is_permitted = || source.is_none_or(|source| self.outside.permits_source(machine, source));
+        while !(self.delivery.is_attached(machine) && is_permitted()) {
+            tokio::time::sleep(ADOPTION_INTERVAL).await;
+        }
+    }
+
+    /// Whether [`Self::close`] or [`Self::hand_over`] was called.
     pub(crate) fn is_closed(&self) -> bool {
         self.connections.is_closed()
     }
@@ -157,8 +203,13 @@ impl Flows {
         flow: OutboundFlow,
         first: &[u8],
         (entry, packets): (FlowEntry, mpsc::Receiver<Vec<u8>>),
-        server: Box<dyn Stream>,
+        mut server: Box<dyn Stream>,
     ) -> io::Result<()> {
+        if self.is_closed() {
+            // The client repeats its SYN, and the next process of this node gets it.
+            server.set_reset_on_drop(true);
+            return Err(io::ErrorKind::ConnectionAborted.into());
+        }
         if let Some(kernel) = &self.kernel {
             return self.track(entry, kernel::carry(kernel, flow, first, server, until_ended(packets))).await;
         }

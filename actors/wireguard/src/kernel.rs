@@ -5,10 +5,11 @@
 //! that the node has admitted get there.
 
 mod connection;
+mod kept;
 pub mod layout;
 mod namespace;
 mod translations;
 
-pub(crate) use connection::carry;
+pub(crate) use connection::{Connection, carry};
+pub use kept::{KeptConnection, TcpNamespace};
 pub(crate) use namespace::KernelTcp;
-pub use namespace::TcpNamespace;

@@ -43,7 +43,7 @@ mod stack;
 mod stand_in;
 
 pub use endpoints::{MeshSecret, TunnelEndpoint, TunnelRemote};
-pub use kernel::{TcpNamespace, layout};
+pub use kernel::{KeptConnection, TcpNamespace, layout};
 pub use mesh::Mesh;
 pub use outside::{OutboundFlow, OutsideNetwork, UdpEvent, UdpFlow};
 pub use peers::{NodePeer, Peer};

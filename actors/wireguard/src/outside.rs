@@ -77,6 +77,9 @@ pub trait OutsideNetwork: Send + Sync {
     /// that the destination is unreachable.
     fn connect(&self, flow: OutboundFlow) -> BoxFuture<'static, io::Result<Box<dyn Stream>>>;
 
+    /// Whether a Machine of this node may go on with a connection to another host from this address of the node.
+    fn permits_source(&self, machine: PrivateAddress, source: IpAddr) -> bool;
+
     /// Sends the response of a Machine to a client of a UDP service, whose datagram came from the edge of node `edge`.
     fn respond(&self, edge: NodeNumber, response: ServiceDatagram);
 

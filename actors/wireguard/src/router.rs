@@ -93,8 +93,9 @@ impl PacketRouter {
         mesh: Mesh,
         supervisor: ActorRef<SupervisorMessage>,
         outside: Arc<dyn OutsideNetwork>,
-        namespace: Option<TcpNamespace>,
+        mut namespace: Option<TcpNamespace>,
     ) -> io::Result<Self> {
+        let kept = namespace.as_mut().map(|namespace| std::mem::take(&mut namespace.connections));
         let mesh = Arc::new(mesh);
         let peer_actors = Arc::new(PeerActors::new(supervisor, Arc::clone(&mesh)));
         let delivery = Arc::new(Delivery::new(here, mesh));
@@ -102,7 +103,7 @@ impl PacketRouter {
         let faults = Arc::new(AppFaults::new(Arc::clone(&delivery), Arc::clone(&outside)));
         let kernel =
             namespace.map(|namespace| KernelTcp::new(namespace, Arc::clone(&delivery), Arc::clone(&faults)));
-        Ok(Self(Arc::new(Inner {
+        let inner = Inner {
             probes: LinkProbes::new(Arc::clone(&delivery), Arc::clone(&peer_actors), Arc::clone(&outside)),
             flows: Flows::new(
                 Arc::clone(&delivery),
@@ -121,7 +122,14 @@ impl PacketRouter {
             policies,
             service_clients: ServiceClients::default(),
             opened: CancellationToken::new(),
-        })))
+        };
+
+        for connection in kept.into_iter().flatten() {
+            if let Err(error) = inner.flows.resume(connection, inner.opened.clone()) {
+                tracing::warn!(%error, "a connection of a Machine from before the restart is reset");
+            }
+        }
+        Ok(Self(Arc::new(inner)))
     }
 
     /// Lets packets and connections pass. The filters of all Machines must be set.
@@ -147,6 +155,15 @@ impl PacketRouter {
     /// Waits for [`Self::open`].
     pub async fn until_open(&self) {
         self.0.opened.cancelled().await;
+    }
+
+    /// Pauses the direct connections of Machines to other hosts, for the router of the next process, and accepts no new
+    /// connections. Returns `None` if there are none.
+    ///
+    /// # Errors
+    /// If no descriptor is free.
+    pub async fn hand_over(&self) -> io::Result<Option<TcpNamespace>> {
+        self.0.flows.hand_over().await
     }
 
     /// Resets the TCP connections that end at this node, and accepts no new ones. Their other ends would wait for a

@@ -10,6 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use socket2::{SockRef, Type};
 
 use crate::channel::{self, Channel, List, Notice};
+use crate::parcel::Parcel;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Transport {
@@ -40,6 +41,8 @@ struct Table {
     /// Those of the previous process that this one has not asked for yet.
     inherited: BTreeMap<Key, OwnedFd>,
     used: BTreeMap<Key, OwnedFd>,
+    /// The packed parcel of the previous process, or the one for the next.
+    parcel: Option<OwnedFd>,
     notices: Vec<Notice>,
     is_serving: bool,
     is_sent: bool,
@@ -58,7 +61,8 @@ impl Table {
     /// When this returns, the keeper has closed all other sockets.
     fn send(&mut self) -> io::Result<()> {
         let Some(keeper) = self.keeper.take() else { return Ok(()) };
-        keeper.send(self.used.values().chain(self.inherited.values()), &self.notices, self.is_serving)?;
+        let sockets = self.used.values().chain(self.inherited.values()).chain(&self.parcel);
+        keeper.send(sockets, &self.notices, self.is_serving)?;
         keeper.receive()?;
         self.keeper = Some(keeper);
         self.is_sent = true;
@@ -74,7 +78,8 @@ impl KeptSockets {
     /// Gets the sockets of the previous node of `directory`. There are none if no keeper runs, or that node still does.
     pub fn take_over(directory: &Path) -> Self {
         let mut table = Table { directory: directory.to_owned(), ..Table::default() };
-        let sockets = table.connect().unwrap_or_default().sockets;
+        let mut sockets = table.connect().unwrap_or_default().sockets;
+        table.parcel = sockets.extract_if(.., |socket| Parcel::is_packed_in(socket)).next();
         table.inherited = sockets.into_iter().filter_map(|socket| Some((key_of(&socket)?, socket))).collect();
         Self(Some(Arc::new(Mutex::new(table))))
     }
@@ -141,6 +146,29 @@ impl KeptSockets {
         table.is_serving = true;
         table.notices = notices;
         table.send()
+    }
+
+    /// Takes what the previous node has left with [`Self::leave_parcel`].
+    ///
+    /// # Errors
+    /// If the parcel is not complete. Its descriptors are closed then.
+    pub fn take_parcel(&self) -> io::Result<Option<Parcel>> {
+        let Some(mut table) = self.table() else { return Ok(None) };
+        let Some(packed) = table.parcel.take() else { return Ok(None) };
+        table.is_sent = false;
+        Parcel::unpack(&packed)
+    }
+
+    /// Has the keeper hold a parcel for the next node. Its descriptors are closed if none comes.
+    ///
+    /// # Errors
+    /// If no keeper runs, or the kernel refuses so many descriptors. They are closed then.
+    pub fn leave_parcel(&self, parcel: Parcel) -> io::Result<()> {
+        let Some(mut table) = self.table().filter(|table| table.keeper.is_some()) else {
+            return Err(io::Error::new(io::ErrorKind::NotConnected, "no socket keeper runs"));
+        };
+        table.parcel = Some(parcel.pack()?);
+        table.send().inspect_err(|_| table.parcel = None)
     }
 
     /// Ends the keeper, because no node will come for the sockets.

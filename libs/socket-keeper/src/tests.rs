@@ -1,5 +1,6 @@
 use std::io::{self, Read as _, Write as _};
 use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::os::fd::OwnedFd;
 use std::os::unix::fs::PermissionsExt as _;
 use std::thread::JoinHandle;
 use std::time::Duration;
@@ -87,4 +88,44 @@ fn nodes_that_keep_failing_do_not_keep_clients_waiting() {
     });
     assert!(has_ended && !is_running(directory.path()));
     assert_eq!(TcpStream::connect(tcp).unwrap_err().kind(), io::ErrorKind::ConnectionRefused);
+}
+
+/// Has a node leave connections, and end. Returns their other ends.
+fn leave_connections(node: KeptSockets, count: usize) -> Vec<TcpStream> {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let connect = |_| {
+        let peer = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+        peer.set_read_timeout(Some(LONG)).unwrap();
+        (peer, OwnedFd::from(listener.accept().unwrap().0))
+    };
+    let (peers, descriptors) = (0..count).map(connect).unzip();
+    node.leave_parcel(Parcel { bytes: vec![7; 1 << 20], descriptors }).unwrap();
+    peers
+}
+
+#[test]
+fn parcel_outlasts_a_node_that_fails_early_and_is_taken_only_once() {
+    let Serving { node, directory, .. } = serve(LONG, Vec::new());
+    // These need two messages.
+    let peers = leave_connections(node, 260);
+    drop(KeptSockets::take_over(directory.path()));
+
+    let next = KeptSockets::take_over(directory.path());
+    let Parcel { bytes, descriptors } = next.take_parcel().unwrap().unwrap();
+
+    assert!(bytes == vec![7; 1 << 20]);
+    let addresses = descriptors.into_iter().map(|socket| TcpStream::from(socket).peer_addr().unwrap());
+    assert!(addresses.eq(peers.iter().map(|peer| peer.local_addr().unwrap())));
+    // This node crashes before it has told the keeper anything.
+    drop(next);
+    assert_eq!((&peers[0]).read(&mut [0]).unwrap(), 0);
+    assert!(KeptSockets::take_over(directory.path()).take_parcel().unwrap().is_none());
+}
+
+#[test]
+fn connections_of_a_parcel_are_closed_if_no_node_comes() {
+    let Serving { node, directory: _directory, .. } = serve(Duration::from_secs(1), Vec::new());
+    for mut peer in leave_connections(node, 1) {
+        assert_eq!(peer.read(&mut [0]).unwrap(), 0);
+    }
 }

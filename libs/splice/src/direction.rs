@@ -52,12 +52,13 @@ pub(crate) struct Direction {
 }
 
 impl Direction {
-    pub(crate) fn new() -> Self {
+    /// A direction that begins by writing `unwritten`, or that [is closed](Self::is_closed) already.
+    pub(crate) fn new(unwritten: Vec<u8>, is_closed: bool) -> Self {
         Self {
-            buffer: ReadBuffer::default(),
-            unwritten: 0..0,
+            unwritten: 0..unwritten.len(),
+            buffer: ReadBuffer::with_bytes(unwritten),
             needs_flush: false,
-            phase: Phase::Copying,
+            phase: if is_closed { Phase::Closed } else { Phase::Copying },
             is_source_reset: false,
             last_write: None,
         }
@@ -71,6 +72,11 @@ impl Direction {
     /// Whether bytes wait until the destination takes them.
     pub(crate) fn is_blocked(&self) -> bool {
         !self.unwritten.is_empty()
+    }
+
+    pub(crate) fn unwritten(&self) -> &[u8] {
+        // The range is left over from the last read when the buffer is freed.
+        if self.is_blocked() { &self.buffer.bytes()[self.unwritten.clone()] } else { &[] }
     }
 
     pub(crate) fn last_write(&self) -> Option<Instant> {

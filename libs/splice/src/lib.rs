@@ -7,14 +7,16 @@
 //!
 //! If a splice is cancelled, or its process is killed, each end that has not got all bytes sees a reset.
 
+mod checkpoint;
 mod direction;
 mod framed;
 mod read_buffer;
 mod splice;
 mod stream;
 
+pub use checkpoint::{Checkpoint, EndState, Spliced};
 pub use direction::Progress;
 pub use framed::Framed;
 pub use read_buffer::ReadBuffer;
-pub use splice::{Side, splice, splice_with};
+pub use splice::{Side, splice, splice_until, splice_with};
 pub use stream::{Opaque, Stream};

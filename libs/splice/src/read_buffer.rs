@@ -18,6 +18,10 @@ pub struct ReadBuffer {
 }
 
 impl ReadBuffer {
+    pub(crate) fn with_bytes(bytes: Vec<u8>) -> Self {
+        Self { bytes, next_size: 0 }
+    }
+
     /// Replaces the bytes by the next ones of `from`. There are none at the end of the stream.
     pub fn poll_read(
         &mut self,

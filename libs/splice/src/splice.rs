@@ -2,12 +2,13 @@
 
 use std::future::poll_fn;
 use std::io;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use tokio::time::{Instant, Sleep, sleep, timeout};
 
+use crate::checkpoint::{Checkpoint, EndState, Spliced};
 use crate::direction::{CopyError, Direction, Progress};
 use crate::stream::Stream;
 
@@ -57,14 +58,37 @@ pub async fn splice_with(
     mut server: impl Stream,
     mut report: impl FnMut(Side, Progress) + Send,
 ) -> io::Result<()> {
-    let mut splice = Splice {
-        client: End::new(&mut client),
-        server: End::new(&mut server),
-        report: &mut report,
-        next_check: None,
-    };
+    let mut splice = Splice::new(&mut client, &mut server, Checkpoint::default(), &mut report);
     let Err((failed, error)) = poll_fn(|cx| splice.poll(cx)).await else { return Ok(()) };
     splice.pass_on_failure(failed, &error).await;
+    Err(error)
+}
+
+/// As [`splice`], but begins at a checkpoint, and stops at the next one when `pause` completes. The same sockets can then
+/// be spliced again. If they are dropped instead, each end that has not got all bytes sees a reset.
+///
+/// # Errors
+/// As [`splice`]. A failure that is being passed on is not paused: the other connection is reset at once.
+pub async fn splice_until(
+    mut client: impl Stream,
+    mut server: impl Stream,
+    from: Checkpoint,
+    pause: impl Future<Output = ()>,
+) -> io::Result<Spliced> {
+    let mut report = |_, _| {};
+    let mut splice = Splice::new(&mut client, &mut server, from, &mut report);
+    let mut pause = pin!(pause);
+    let result = tokio::select! {
+        biased;
+        () = &mut pause => return Ok(Spliced::Paused(splice.checkpoint())),
+        result = poll_fn(|cx| splice.poll(cx)) => result,
+    };
+    let Err((failed, error)) = result else { return Ok(Spliced::Complete) };
+
+    tokio::select! {
+        () = pause => splice.ends(failed).1.stream.set_reset_on_drop(true),
+        () = splice.pass_on_failure(failed, &error) => {}
+    }
     Err(error)
 }
 
@@ -77,11 +101,20 @@ struct End<'a> {
 }
 
 impl<'a> End<'a> {
-    fn new(stream: &'a mut dyn Stream) -> Self {
-        stream.set_reset_on_drop(true);
+    /// `has_everything` tells whether the other connection has ended its stream, and this one was told.
+    fn new(stream: &'a mut dyn Stream, state: EndState, has_everything: bool) -> Self {
+        stream.set_reset_on_drop(!has_everything);
         // The keep-alive probes of the two ends stop here.
         stream.enable_keep_alive();
-        Self { stream, incoming: Direction::new(), is_gone: false }
+        Self { stream, incoming: Direction::new(state.unwritten, state.is_closed), is_gone: state.is_gone }
+    }
+
+    fn state(&self) -> EndState {
+        EndState {
+            unwritten: self.incoming.unwritten().to_vec(),
+            is_closed: self.incoming.is_closed(),
+            is_gone: self.is_gone,
+        }
     }
 
     /// Whether no read is waiting that would report a failure.
@@ -113,6 +146,26 @@ struct Splice<'a> {
 }
 
 impl<'a> Splice<'a> {
+    fn new(
+        client: &'a mut dyn Stream,
+        server: &'a mut dyn Stream,
+        from: Checkpoint,
+        report: &'a mut (dyn FnMut(Side, Progress) + Send),
+    ) -> Self {
+        let has_client_closed = from.client.is_closed;
+        let has_server_closed = from.server.is_closed;
+        Self {
+            client: End::new(client, from.client, has_server_closed),
+            server: End::new(server, from.server, has_client_closed),
+            report,
+            next_check: None,
+        }
+    }
+
+    fn checkpoint(&self) -> Checkpoint {
+        Checkpoint { client: self.client.state(), server: self.server.state() }
+    }
+
     /// The end of this side, and the other one.
     fn ends(&mut self, side: Side) -> (&mut End<'a>, &mut End<'a>) {
         match side {
@@ -236,6 +289,46 @@ mod tests {
         task.shutdown().await;
         assert_eq!(client.read(&mut [0]).await.unwrap_err().kind(), io::ErrorKind::ConnectionReset);
         assert!(server.check().is_ok());
+    }
+
+    #[tokio::test]
+    async fn splice_that_is_paused_again_and_again_passes_on_every_byte_and_both_ends() {
+        let (mut client, mut client_side) = connection().await;
+        let (mut server_side, mut server) = connection().await;
+        let response: Vec<u8> = (0..=250).cycle().take(30 << 20).collect();
+        let (blocked, is_blocked) = tokio::sync::oneshot::channel();
+        let splicing = async {
+            let mut blocked = Some(blocked);
+            let mut checkpoint = Checkpoint::default();
+            loop {
+                let pause = sleep(Duration::from_millis(2));
+                match splice_until(&mut client_side, &mut server_side, checkpoint, pause).await.unwrap() {
+                    Spliced::Complete => break,
+                    Spliced::Paused(next) => checkpoint = next,
+                }
+                if checkpoint.client.is_closed
+                    && !checkpoint.server.unwritten.is_empty()
+                    && let Some(blocked) = blocked.take()
+                {
+                    blocked.send(()).unwrap();
+                }
+            }
+        };
+        let serving = async {
+            assert_eq!(server.read(&mut [0]).await.unwrap(), 0);
+            server.write_all(&response).await.unwrap();
+            server.shutdown().await.unwrap();
+        };
+        let mut received = Vec::new();
+        let calling = async {
+            client.shutdown().await.unwrap();
+            is_blocked.await.unwrap();
+            client.read_to_end(&mut received).await.unwrap();
+        };
+
+        timeout(DEADLINE, async { tokio::join!(splicing, serving, calling) }).await.unwrap();
+
+        assert!(received == response, "{} bytes", received.len());
     }
 
     #[tokio::test]

@@ -35,6 +35,11 @@ pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {
     fn check(&mut self) -> io::Result<()> {
         Ok(())
     }
+
+    /// The socket, if the stream is nothing more than that.
+    fn as_socket(&self) -> Option<&TcpStream> {
+        None
+    }
 }
 
 impl Stream for TcpStream {
@@ -57,6 +62,10 @@ impl Stream for TcpStream {
 
     fn check(&mut self) -> io::Result<()> {
         self.take_error()?.map_or(Ok(()), Err)
+    }
+
+    fn as_socket(&self) -> Option<&TcpStream> {
+        Some(self)
     }
 }
 
@@ -83,6 +92,10 @@ impl<S: Stream + ?Sized> Stream for Box<S> {
     fn check(&mut self) -> io::Result<()> {
         S::check(self)
     }
+
+    fn as_socket(&self) -> Option<&TcpStream> {
+        S::as_socket(self)
+    }
 }
 
 impl<S: Stream + ?Sized> Stream for &mut S {
@@ -100,6 +113,10 @@ impl<S: Stream + ?Sized> Stream for &mut S {
 
     fn check(&mut self) -> io::Result<()> {
         S::check(self)
+    }
+
+    fn as_socket(&self) -> Option<&TcpStream> {
+        S::as_socket(self)
     }
 }
 

@@ -145,7 +145,7 @@ impl Services {
         // Machines that outlive a restart keep these secrets, which are of use only on this server.
         let socks_secrets = SocksSecrets::new(&identity.data_key().only_first());
         let proxy_secrets = socks_secrets.clone();
-        let namespace = tcp_namespace::obtain(config, isolation).await;
+        let namespace = tcp_namespace::obtain(config, isolation, &prepared.sockets).await;
         let private = PrivateNetwork::new(
             wireguard,
             identity,

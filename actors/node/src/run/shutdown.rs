@@ -14,8 +14,8 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use super::restart::{CLOSE_TIMEOUT, Handover};
 use crate::config::NodeConfig;
 use crate::handle::NodeHandle;
-use crate::own_address;
 use crate::removed::Removed;
+use crate::{kept_connections, own_address};
 
 /// How long each component may take to stop.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -237,6 +237,9 @@ pub(super) async fn stop(
         )
     {
         node.machines.shutdown(Machines::LONGEST_STOP).await;
+    }
+    if cause == ShutdownCause::Restart {
+        kept_connections::leave(&node.packet_router, handover.keeper.sockets.clone()).await;
     }
     if tokio::time::timeout(STOP_TIMEOUT, node.packet_router.close()).await.is_err() {
         tracing::warn!("some connections of Machines were not reset");

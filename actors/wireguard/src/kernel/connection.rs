@@ -1,18 +1,26 @@
-//! The life of one connection in the namespace: its handshake, its splice, and the delivery of its last bytes.
+//! The life of one connection in the namespace: its handshake, its splice, the delivery of its last bytes, and its
+//! pause while the node restarts.
 
+use std::future::{pending, ready};
 use std::io;
+use std::mem::take;
+use std::net::{IpAddr, SocketAddr};
+use std::os::fd::{AsFd as _, OwnedFd};
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use skein_descriptors::DescriptorShortage;
-use skein_splice::{Stream, splice};
+use skein_splice::{Checkpoint, Spliced, Stream, splice_until};
 use tokio::net::TcpStream;
 use tokio::runtime::Handle;
+use tokio::sync::oneshot;
 use tokio::time::sleep;
 
+use super::kept::KeptConnection;
+use super::layout::Number;
 use super::namespace::KernelTcp;
-use super::translations::Translation;
+use super::translations::{Collector, Translation};
 use crate::outside::OutboundFlow;
 use crate::packets::transport::{Control, tcp_control};
 
@@ -31,18 +39,23 @@ struct Registration {
     kernel: Arc<KernelTcp>,
     translation: Arc<Translation>,
     runtime: Handle,
+    /// Whether the connection goes on in the next process. The entry then stays for as long as this one runs.
+    is_handed_over: bool,
 }
 
 impl Registration {
     fn new(kernel: &Arc<KernelTcp>, translation: Translation) -> Self {
         let translation = Arc::new(translation);
         kernel.translations.insert(&translation);
-        Self { kernel: Arc::clone(kernel), translation, runtime: Handle::current() }
+        Self { kernel: Arc::clone(kernel), translation, runtime: Handle::current(), is_handed_over: false }
     }
 }
 
 impl Drop for Registration {
     fn drop(&mut self) {
+        if self.is_handed_over {
+            return;
+        }
         self.translation.mark_closed();
         let kernel = Arc::clone(&self.kernel);
         let translation = Arc::clone(&self.translation);
@@ -71,26 +84,147 @@ pub(crate) async fn carry(
     };
     let number = kernel.translations.unused_number();
     let registration = Registration::new(kernel, Translation::new(flow, number, sequence));
+    let hand_over =
+        is_direct(&*server, flow.addresses.to).then(|| registration.translation.expect_hand_over());
     let mut ended = pin!(ended);
 
-    let mut client = tokio::select! {
+    let client = tokio::select! {
         biased;
         () = &mut ended => return Err(io::ErrorKind::ConnectionAborted.into()),
         client = handshake(kernel, &registration.translation, syn) => client?,
     };
-
-    let relay = async {
-        splice(&mut client, server).await?;
-        deliver_last_bytes(&mut client).await;
-        Ok(())
+    let connection = Connection {
+        client,
+        server: Some(server),
+        checkpoint: Checkpoint::default(),
+        hand_over,
+        registration,
     };
-    tokio::select! {
-        biased;
-        () = ended => {}
-        result = relay => return result,
+    connection.run(ready(Ok(())), ended).await
+}
+
+/// Whether a stream is a socket that is connected to the very address that the client has called. Any other one leads
+/// through this process or another node.
+fn is_direct(server: &dyn Stream, to: SocketAddr) -> bool {
+    let peer = server.as_socket().and_then(|socket| socket.peer_addr().ok());
+    peer.is_some_and(|peer| peer.ip().to_canonical() == to.ip().to_canonical() && peer.port() == to.port())
+}
+
+/// A connection after its handshake.
+pub(crate) struct Connection {
+    client: TcpStream,
+    /// `None` when the splice is complete.
+    server: Option<Box<dyn Stream>>,
+    /// Where the splice begins, or has paused.
+    checkpoint: Checkpoint,
+    /// `None` if the connection can't be handed over.
+    hand_over: Option<oneshot::Receiver<Collector>>,
+    registration: Registration,
+}
+
+impl Connection {
+    /// Takes over a connection of the previous process. Its packets pass from now on.
+    ///
+    /// # Errors
+    /// If the runtime cannot watch its sockets.
+    pub(crate) fn resume(kernel: &Arc<KernelTcp>, kept: KeptConnection) -> io::Result<Self> {
+        let watch = |socket: OwnedFd| TcpStream::from_std(socket.into());
+        let client = watch(kept.client)?;
+        let server = kept.server.map(watch).transpose()?.map(|server| Box::new(server) as Box<dyn Stream>);
+
+        let translation = Translation::new(kept.flow, Number::from_count(kept.number), kept.first_sequence);
+        translation.set_paused(true);
+        let hand_over = Some(translation.expect_hand_over());
+        let registration = Registration::new(kernel, translation);
+        Ok(Self { client, server, checkpoint: kept.checkpoint, hand_over, registration })
     }
-    client.set_reset_on_drop(true);
-    Err(io::ErrorKind::ConnectionAborted.into())
+
+    /// The address from which the node has connected to the other host.
+    pub(crate) fn source(&self) -> io::Result<Option<IpAddr>> {
+        let socket = self.server.as_ref().and_then(|server| server.as_socket());
+        socket.map(|socket| Ok(socket.local_addr()?.ip())).transpose()
+    }
+
+    /// Carries the bytes from the moment that `admitted` succeeds, until the connection is complete or handed over. When
+    /// `ended` completes, the connection is reset.
+    ///
+    /// # Errors
+    /// Why the connection was reset.
+    pub(crate) async fn run(
+        mut self,
+        admitted: impl Future<Output = io::Result<()>>,
+        ended: impl Future<Output = ()>,
+    ) -> io::Result<()> {
+        let request = self.hand_over.take();
+        let mut collector = None;
+        let pause = async {
+            let Some(request) = request else { return pending().await };
+            let Ok(requested) = request.await else { return pending().await };
+            collector = Some(requested);
+        };
+        let relayed = tokio::select! {
+            biased;
+            () = ended => Err(io::ErrorKind::ConnectionAborted.into()),
+            relayed = self.relay(admitted, pause) => relayed,
+        };
+
+        let result = relayed.and_then(|()| collector.map_or(Ok(()), |collector| self.send_to(&collector)));
+        if result.is_err() {
+            self.client.set_reset_on_drop(true);
+        }
+        result
+    }
+
+    /// Returns when the connection is complete, or at once after `pause`.
+    async fn relay(
+        &mut self,
+        admitted: impl Future<Output = io::Result<()>>,
+        pause: impl Future<Output = ()>,
+    ) -> io::Result<()> {
+        let mut pause = pin!(pause);
+        tokio::select! {
+            biased;
+            () = &mut pause => return Ok(()),
+            admitted = admitted => admitted?,
+        }
+        self.registration.translation.set_paused(false);
+
+        if let Some(server) = &mut self.server {
+            match splice_until(&mut self.client, server, take(&mut self.checkpoint), &mut pause).await? {
+                Spliced::Complete => self.server = None,
+                Spliced::Paused(checkpoint) => {
+                    self.checkpoint = checkpoint;
+                    return Ok(());
+                }
+            }
+        }
+        tokio::select! {
+            () = pause => {}
+            () = deliver_last_bytes(&mut self.client) => {}
+        }
+        Ok(())
+    }
+
+    /// Gives the collector copies of the sockets, so that they stay open when this value is dropped.
+    fn send_to(&mut self, collector: &Collector) -> io::Result<()> {
+        let copy = |socket: &TcpStream| socket.as_fd().try_clone_to_owned();
+        let server =
+            self.server.as_ref().map(|server| copy(server.as_socket().ok_or(io::ErrorKind::Unsupported)?));
+        let translation = &self.registration.translation;
+        let kept = KeptConnection {
+            flow: translation.flow,
+            number: translation.number.count(),
+            first_sequence: translation.first_sequence,
+            client: copy(&self.client)?,
+            server: server.transpose()?,
+            checkpoint: take(&mut self.checkpoint),
+        };
+
+        translation.set_paused(true);
+        collector.send(kept).map_err(|_| io::ErrorKind::TimedOut)?;
+        self.registration.is_handed_over = true;
+        Ok(())
+    }
 }
 
 async fn handshake(kernel: &KernelTcp, translation: &Translation, syn: &[u8]) -> io::Result<TcpStream> {

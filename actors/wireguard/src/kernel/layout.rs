@@ -35,6 +35,10 @@ impl Number {
         Self(count % (1 << NUMBER_BITS))
     }
 
+    pub(super) fn count(self) -> u32 {
+        self.0
+    }
+
     /// The number in the local address of a connection; `None` for any other address.
     pub(super) fn of(local: SocketAddr) -> Option<Self> {
         let offset = match local.ip().to_canonical() {

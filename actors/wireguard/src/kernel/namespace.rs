@@ -2,7 +2,7 @@
 
 use std::fs::File;
 use std::io::{self, IoSlice, Read as _, Write as _};
-use std::os::fd::OwnedFd;
+use std::os::fd::AsFd as _;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,7 +14,10 @@ use skein_tun::offload::{self, ADDRESSED, HEADER};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::mpsc;
+use tokio::time::timeout;
 
+use super::kept::TcpNamespace;
 use super::layout::Number;
 use super::translations::{Translation, Translations};
 use crate::delivery::{Delivery, outcome_of_write};
@@ -27,17 +30,10 @@ use crate::packets::transport::{Control, tcp_control};
 const BURST: usize = 64;
 /// The pause after the listener has failed. It usually lacks a descriptor.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+/// How long a hand-over waits for the next connection. Only one that is still in its handshake takes any time.
+const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(1);
 /// The header of a single packet with complete checksums.
 const NO_OFFLOADS: [u8; HEADER] = [0; HEADER];
-
-/// A network namespace with the addresses of [`layout`](super::layout). It exists as long as its descriptors do.
-#[derive(Debug)]
-pub struct TcpNamespace {
-    /// A non-blocking TUN interface with offloads.
-    pub device: OwnedFd,
-    /// A non-blocking listener for both families. Its sockets send a reset when they are closed.
-    pub listener: OwnedFd,
-}
 
 pub(crate) struct KernelTcp {
     device: AsyncFd<File>,
@@ -48,6 +44,8 @@ pub(crate) struct KernelTcp {
 }
 
 impl KernelTcp {
+    /// The caller resumes the connections of the namespace.
+    ///
     /// # Errors
     /// If the runtime cannot watch the descriptors.
     pub(crate) fn new(
@@ -58,7 +56,7 @@ impl KernelTcp {
         Ok(Self {
             device: interface::watch_device(namespace.device)?,
             listener: TcpListener::from_std(namespace.listener.into())?,
-            translations: Translations::default(),
+            translations: Translations::beginning_at(namespace.next_number),
             delivery,
             faults,
         })
@@ -67,6 +65,24 @@ impl KernelTcp {
     /// The connections that are open, or were closed a moment ago.
     pub(crate) fn entry_count(&self) -> usize {
         self.translations.len()
+    }
+
+    /// Pauses the direct connections to other hosts, and returns them with the namespace. Their packets still pass.
+    ///
+    /// # Errors
+    /// If no descriptor is free. No connection is paused then.
+    pub(crate) async fn hand_over(&self) -> io::Result<TcpNamespace> {
+        let device = self.device.as_fd().try_clone_to_owned()?;
+        let listener = self.listener.as_fd().try_clone_to_owned()?;
+
+        let (collector, mut paused) = mpsc::unbounded_channel();
+        self.translations.request_hand_over(&collector);
+        drop(collector);
+        let mut connections = Vec::new();
+        while let Ok(Some(connection)) = timeout(HAND_OVER_TIMEOUT, paused.recv()).await {
+            connections.push(connection);
+        }
+        Ok(TcpNamespace { device, listener, next_number: self.translations.next_number(), connections })
     }
 
     /// Passes a client's segment to its connection. Returns `None` if it belongs to none.
@@ -192,6 +208,7 @@ impl KernelTcp {
             count += 1;
             // A client that is gone can't reset its connections, so the node does.
             if self.faults.deliver(client, packet) == Outcome::Absent
+                && !translation.is_paused()
                 && let Some(reset) = reply::reset(packet)
             {
                 self.send_reset(&translation, &reset);

@@ -7,10 +7,14 @@ use arc_swap::ArcSwap;
 use imbl::HashMap;
 use skein_model::sixpn::{FlowAddresses, PrivateAddress};
 use tokio::net::TcpStream;
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::{Notify, mpsc, oneshot};
 
+use super::kept::KeptConnection;
 use super::layout::Number;
 use crate::outside::OutboundFlow;
+
+/// Takes the connections that are handed over to the next process.
+pub(super) type Collector = mpsc::UnboundedSender<KeptConnection>;
 
 /// One connection, as its client and as the namespace see it.
 #[derive(Debug)]
@@ -23,6 +27,10 @@ pub(super) struct Translation {
     pub(super) reset: Notify,
     /// Whether the socket is closed. The entry then only serves the last packets.
     is_closed: AtomicBool,
+    /// Whether the client's interface may be missing, because the node is restarting.
+    is_paused: AtomicBool,
+    /// Asks the task of a connection that can be handed over to do that.
+    hand_over: Mutex<Option<oneshot::Sender<Collector>>>,
     /// Takes the socket from the listener to the task of the connection.
     waiter: Mutex<Option<oneshot::Sender<TcpStream>>>,
 }
@@ -35,6 +43,8 @@ impl Translation {
             first_sequence,
             reset: Notify::new(),
             is_closed: false.into(),
+            is_paused: false.into(),
+            hand_over: Mutex::default(),
             waiter: Mutex::default(),
         }
     }
@@ -50,6 +60,20 @@ impl Translation {
 
     pub(super) fn mark_closed(&self) {
         self.is_closed.store(true, Ordering::Relaxed);
+    }
+
+    pub(super) fn is_paused(&self) -> bool {
+        self.is_paused.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn set_paused(&self, is_paused: bool) {
+        self.is_paused.store(is_paused, Ordering::Relaxed);
+    }
+
+    pub(super) fn expect_hand_over(&self) -> oneshot::Receiver<Collector> {
+        let (sender, request) = oneshot::channel();
+        *self.hand_over.lock().unwrap_or_else(PoisonError::into_inner) = Some(sender);
+        request
     }
 
     pub(super) fn expect_socket(&self) -> oneshot::Receiver<TcpStream> {
@@ -82,6 +106,25 @@ struct Indexes {
 }
 
 impl Translations {
+    pub(super) fn beginning_at(next_number: u32) -> Self {
+        Self { indexes: ArcSwap::default(), count: next_number.into() }
+    }
+
+    pub(super) fn next_number(&self) -> u32 {
+        self.count.load(Ordering::Relaxed)
+    }
+
+    /// Asks each connection that can be handed over to send itself to `collector`.
+    pub(super) fn request_hand_over(&self, collector: &Collector) {
+        for translation in self.indexes.load_full().by_number.values() {
+            let request = translation.hand_over.lock().unwrap_or_else(PoisonError::into_inner).take();
+            if let Some(request) = request {
+                // The connection may have ended.
+                drop(request.send(collector.clone()));
+            }
+        }
+    }
+
     /// A number that no entry has. The limits of descriptors keep the table far smaller than the range of numbers.
     pub(super) fn unused_number(&self) -> Number {
         loop {
