@@ -3,6 +3,10 @@
 //! The socket blocks, because `machine-init`, the process that starts and supervises the processes of a Machine,
 //! also uses this module and has no async runtime.
 
+mod redirects;
+mod rules;
+mod veth;
+
 use std::io;
 use std::net::IpAddr;
 use std::os::fd::{AsRawFd as _, OwnedFd};
@@ -20,6 +24,10 @@ use netlink_packet_route::route::{
 };
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use nix::sys::socket::{self, MsgFlags, NetlinkAddr, SockFlag, SockProtocol, SockType};
+
+pub use redirects::Redirected;
+pub use rules::SourceRule;
+pub use veth::{Link, PeerRoute, Veth};
 
 /// Flags of a request that adds something and is acknowledged.
 const CREATE: u16 = NLM_F_ACK | NLM_F_CREATE | NLM_F_EXCL;
@@ -48,6 +56,19 @@ pub struct HostAddress {
 /// An rtnetlink socket of the network namespace in which it was opened. Errors of the kernel keep their `errno`.
 #[derive(Debug)]
 pub struct Netlink(OwnedFd);
+
+/// Takes a socket that another process has opened. The rights of this process apply to its requests.
+impl From<OwnedFd> for Netlink {
+    fn from(socket: OwnedFd) -> Self {
+        Self(socket)
+    }
+}
+
+impl From<Netlink> for OwnedFd {
+    fn from(netlink: Netlink) -> Self {
+        netlink.0
+    }
+}
 
 impl Netlink {
     /// Opens a socket in the network namespace of this thread.
@@ -234,10 +255,11 @@ fn take_message(datagram: &mut &[u8]) -> io::Result<NetlinkPayload<RouteNetlinkM
     let header = NetlinkBuffer::new_checked(*datagram).map_err(io::Error::other)?;
     let (message, rest) = datagram.split_at(header.length() as usize);
     *datagram = rest;
-    // The attributes follow `nlmsghdr`, and `rtmsg` or `ifaddrmsg`.
+    // The attributes follow `nlmsghdr`, and `rtmsg`, `ifaddrmsg` or `ifinfomsg`.
     let (start, used): (usize, &[u16]) = match header.message_type() {
         libc::RTM_NEWROUTE => (16 + 12, &[libc::RTA_PREFSRC]),
         libc::RTM_NEWADDR => (16 + 8, &[libc::IFA_ADDRESS, libc::IFA_LOCAL]),
+        libc::RTM_NEWLINK => (16 + 16, &[]),
         _ => (message.len(), &[]),
     };
     let (headers, attributes) = message.split_at_checked(start).ok_or(io::ErrorKind::InvalidData)?;
