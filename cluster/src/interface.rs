@@ -1,8 +1,9 @@
 //! TUN interfaces of Machines, and the router that receives their packets.
 //!
-//! All packets that leave the network namespace of a Machine arrive here as whole IP packets. Connections
-//! from the proxy to the Machine stay inside the namespace ([`crate::sockets`]). The interface determines the
-//! network and the permitted source of a packet; the packet's own source address is not trusted.
+//! The packets that leave the network namespace of a Machine arrive here as whole IP packets, unless the kernel takes
+//! them to another Machine through [`HUB_LINK`]. Connections from the proxy to the Machine stay inside the namespace
+//! ([`crate::sockets`]). The interface determines the network and the permitted source of a packet; the packet's own
+//! source address is not trusted.
 
 use std::fmt;
 use std::fs::File;
@@ -16,10 +17,16 @@ use skein_model::sixpn::{FlowAddresses, PrivateAddress};
 use skein_model::{AppId, MachineId, NetworkId};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
+use tokio_util::sync::CancellationToken;
 
 use crate::{BoxFuture, packet_batch};
 pub use skein_tun::offload::TcpFrame;
 use skein_tun::{self as tun, offload};
+
+/// The name of a Machine's TUN interface.
+pub const MACHINE_DEVICE: &str = "eth0";
+/// The name of the interface through which a Machine may reach the other Machines of its node.
+pub const HUB_LINK: &str = "skein0";
 
 /// The number of packets or whole frames after which the task that reads an interface yields to others.
 const BURST: usize = 64;
@@ -73,6 +80,28 @@ pub fn watch_device(device: OwnedFd) -> io::Result<AsyncFd<File>> {
     Ok(device)
 }
 
+/// Offers a frame of an interface with offloads to `whole`, or else gives its packets to `single`. Returns the number of
+/// pieces.
+pub fn route_frame(
+    frame: &mut [u8],
+    whole: impl FnOnce(TcpFrame<'_>) -> bool,
+    single: impl Fn(&[u8]),
+) -> usize {
+    if TcpFrame::parse(frame).is_some_and(whole) {
+        return 1;
+    }
+    let mut count = 0;
+    let mut route = |packet: &[u8]| {
+        count += 1;
+        single(packet);
+    };
+    if offload::split(frame, &mut route).is_none() {
+        // The router counts it as malformed.
+        route(&[]);
+    }
+    count
+}
+
 /// The network interface of a Machine, open while the Machine's process runs.
 #[derive(Debug)]
 pub struct Interface {
@@ -84,6 +113,13 @@ pub struct Interface {
     pub connections: Box<dyn OpenConnections>,
     device: Arc<AsyncFd<File>>,
     has_offloads: bool,
+    removed: CancellationToken,
+}
+
+impl Drop for Interface {
+    fn drop(&mut self) {
+        self.removed.cancel();
+    }
 }
 
 impl Interface {
@@ -103,7 +139,28 @@ impl Interface {
             tracing::warn!(%machine, %error, "the Machine's network is slower, because the kernel refuses offloads");
         }
         let device = Arc::new(watch_device(device)?);
-        Ok(Self { machine, network, address, connections, device, has_offloads })
+        Ok(Self {
+            machine,
+            network,
+            address,
+            connections,
+            device,
+            has_offloads,
+            removed: CancellationToken::new(),
+        })
+    }
+
+    /// A token that is cancelled when the interface is dropped.
+    pub fn removed(&self) -> CancellationToken {
+        self.removed.child_token()
+    }
+
+    /// The network namespace of the Machine.
+    ///
+    /// # Errors
+    /// If this process may not change it.
+    pub fn namespace(&self) -> io::Result<OwnedFd> {
+        tun::namespace_of(self.device.get_ref())
     }
 
     /// Passes each packet from the Machine to the router until the interface is removed.
@@ -124,22 +181,13 @@ impl Interface {
             let mut count = 0;
             while count < BURST {
                 let length = self.device.get_ref().read(buffer)?;
-                if self.has_offloads
-                    && let Some(frame) = TcpFrame::parse(&buffer[..length])
-                    && router.route_frame(self, frame)
-                {
-                    count += 1;
-                    continue;
-                }
-                let mut route = |packet: &[u8]| {
-                    count += 1;
-                    router.route(self, packet);
-                };
-                if !self.has_offloads {
+                let route = |packet: &[u8]| router.route(self, packet);
+                if self.has_offloads {
+                    count +=
+                        route_frame(&mut buffer[..length], |frame| router.route_frame(self, frame), route);
+                } else {
                     route(&buffer[..length]);
-                } else if offload::split(&mut buffer[..length], &mut route).is_none() {
-                    // The router counts it as malformed.
-                    route(&[]);
+                    count += 1;
                 }
             }
             Ok(())

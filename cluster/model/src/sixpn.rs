@@ -97,6 +97,17 @@ impl PrivateAddress {
         machine(self.network, self.node, self.number)
     }
 
+    /// All addresses of the Machine at this location.
+    pub fn range(self) -> Ipv6Net {
+        Ipv6Net::new_assert(self.address(), MACHINE_BITS).trunc()
+    }
+
+    /// The addresses of all Machines of the same network and node, without those of WireGuard peers.
+    pub fn neighbours(self) -> Ipv6Net {
+        // The prefix, the network, the node, and the bit of `FIRST_PEER`.
+        Ipv6Net::new_assert(machine(self.network, self.node, 0), 16 + 32 + 32 + 1).trunc()
+    }
+
     /// Whether the location belongs to a WireGuard peer.
     pub fn is_peer(self) -> bool {
         self.number >= FIRST_PEER

@@ -4,7 +4,7 @@ pub mod offload;
 
 use std::fs::OpenOptions;
 use std::io;
-use std::os::fd::{AsRawFd as _, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd as _, FromRawFd as _, OwnedFd};
 use std::os::unix::fs::OpenOptionsExt as _;
 
 /// Opens the device that makes interfaces. The interface will belong to this process's network namespace.
@@ -49,4 +49,18 @@ pub fn enable_offloads(device: &OwnedFd) -> io::Result<()> {
     #[allow(unsafe_code, reason = "the call takes a number")]
     let result = unsafe { libc::ioctl(device.as_raw_fd(), libc::TUNSETOFFLOAD, offloads) };
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
+}
+
+/// The network namespace of an interface.
+///
+/// # Errors
+/// [`io::ErrorKind::PermissionDenied`] if this process may not change that namespace.
+#[allow(unsafe_code, reason = "the call takes no pointer, and its result has no other owner")]
+pub fn namespace_of(device: impl AsFd) -> io::Result<OwnedFd> {
+    let namespace = unsafe { libc::ioctl(device.as_fd().as_raw_fd(), libc::TUNGETDEVNETNS) };
+    if namespace < 0 {
+        Err(io::Error::last_os_error())
+    } else {
+        Ok(unsafe { OwnedFd::from_raw_fd(namespace) })
+    }
 }
