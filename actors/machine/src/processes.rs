@@ -17,6 +17,7 @@ pub(crate) mod out_of_memory;
 pub(crate) mod ports;
 pub(crate) mod spawner;
 pub(crate) mod supervise;
+pub(crate) mod traffic;
 pub(crate) mod unnamed_files;
 pub(crate) mod usage;
 

@@ -4,7 +4,6 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use procfs::net::DeviceStatus;
 use skein_clock as clock;
 use skein_cluster::Upstream;
 use skein_cluster::metrics::{Families, Labels};
@@ -12,7 +11,8 @@ use skein_model::MachineId;
 use tokio::task::spawn_blocking;
 
 use super::handle::Machines;
-use crate::processes::usage::{ProcessTree, Usage};
+use crate::processes::traffic::COUNTERS;
+use crate::processes::usage::{ProcessTree, TrafficOfRuns, Usage};
 use crate::state::table::Entry;
 
 /// How long a reading is reused, since it goes through all processes of the host.
@@ -38,15 +38,17 @@ impl Machines {
 
     /// The lock lasts as long as the measurement, so that at most one thread waits for it.
     async fn recent_metrics(&self) -> Families {
-        let mut last = Arc::clone(&self.shared.usage).lock_owned().await;
+        let mut measurements = Arc::clone(&self.shared.usage).lock_owned().await;
         let now_ms = clock::monotonic_ms();
-        if let Some((_, families)) = last.as_ref().filter(|(at_ms, _)| now_ms - at_ms < MAX_AGE_MS) {
+        if let Some((_, families)) =
+            measurements.last.as_ref().filter(|(at_ms, _)| now_ms - at_ms < MAX_AGE_MS)
+        {
             return families.clone();
         }
         let this = self.clone();
         let measure = move || {
-            let families = report(&this.measure_all());
-            *last = Some((now_ms, families.clone()));
+            let families = report(&this.measure_all(&mut measurements.traffic));
+            measurements.last = Some((now_ms, families.clone()));
             families
         };
         spawn_blocking(measure).await.unwrap_or_else(|error| {
@@ -55,20 +57,28 @@ impl Machines {
         })
     }
 
-    fn measure_all(&self) -> Vec<Measured> {
+    fn measure_all(&self, traffic: &mut TrafficOfRuns) -> Vec<Measured> {
         let mut tree = None;
-        self.shared
-            .table
-            .entries()
-            .iter()
-            .filter_map(|(id, entry)| self.measure(*id, entry, &mut tree))
-            .collect()
+        let entries = self.shared.table.entries();
+        entries.iter().filter_map(|(id, entry)| self.measure(*id, entry, &mut tree, traffic)).collect()
     }
 
-    fn measure(&self, id: MachineId, entry: &Entry, tree: &mut Option<ProcessTree>) -> Option<Measured> {
+    fn measure(
+        &self,
+        id: MachineId,
+        entry: &Entry,
+        tree: &mut Option<ProcessTree>,
+        traffic: &mut TrafficOfRuns,
+    ) -> Option<Measured> {
         let init = Some(entry.init_pid.load(Ordering::Relaxed)).filter(|pid| *pid > 0)?;
         let has_network = matches!(self.shared.table.local(id)?.upstream, Upstream::Inside(..));
-        let usage = tree.get_or_insert_with(ProcessTree::read).take_usage(init, has_network)?;
+        let tree = tree.get_or_insert_with(|| {
+            let tree = ProcessTree::read();
+            tree.retain_running(traffic);
+            tree
+        });
+        let usage = tree.take_usage(init, has_network.then_some(traffic))?;
+
         let view = Arc::clone(&entry.view.borrow());
         let node = &self.shared.config;
         let limits = node.sizes.limits(&view.stored.config);
@@ -122,19 +132,14 @@ fn report(machines: &[Measured]) -> Families {
         "The memory of a Machine's processes. Without a limit it can exceed the size.",
         used,
     );
-    let mut add_network = |name: &str, help, read: fn(&DeviceStatus) -> u64| {
+    for (index, (name, help)) in COUNTERS.into_iter().enumerate() {
         let samples = machines.iter().flat_map(|Measured { labels, usage, .. }| {
-            usage.devices.iter().map(move |device| (with(labels, &[("device", &device.name)]), read(device)))
+            usage
+                .devices
+                .iter()
+                .map(move |(device, counts)| (with(labels, &[("device", device)]), counts[index]))
         });
         families.counters(&format!("fly_instance_net_{name}"), help, samples);
-    };
-    add_network("recv_bytes", "Bytes that a Machine has received.", |device| device.recv_bytes);
-    add_network("recv_packets", "Packets that a Machine has received.", |device| device.recv_packets);
-    add_network("recv_errs", "Received packets with errors.", |device| device.recv_errs);
-    add_network("recv_drop", "Received packets that were dropped.", |device| device.recv_drop);
-    add_network("sent_bytes", "Bytes that a Machine has sent.", |device| device.sent_bytes);
-    add_network("sent_packets", "Packets that a Machine has sent.", |device| device.sent_packets);
-    add_network("sent_errs", "Packets that could not be sent.", |device| device.sent_errs);
-    add_network("sent_drop", "Packets that were dropped before they were sent.", |device| device.sent_drop);
+    }
     families
 }

@@ -1,10 +1,11 @@
 //! What the processes of a Machine use, from `/proc`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use procfs::net::DeviceStatus;
 use procfs::process::{Process, Stat};
 use procfs::{page_size, ticks_per_second};
+
+use super::traffic::{Counts, Traffic, counts_of};
 
 #[derive(Debug, Default)]
 pub(crate) struct Usage {
@@ -16,8 +17,11 @@ pub(crate) struct Usage {
     /// The seconds since machine-init started.
     pub(crate) age_s: f64,
     /// Empty for a Machine without a network of its own.
-    pub(crate) devices: Vec<DeviceStatus>,
+    pub(crate) devices: BTreeMap<String, Counts>,
 }
+
+/// The traffic of each run, by the id and the start time of its machine-init.
+pub(crate) type TrafficOfRuns = BTreeMap<(i32, u64), Traffic>;
 
 /// All processes of the host at one moment, by their parents.
 pub(crate) struct ProcessTree(BTreeMap<i32, Vec<Stat>>);
@@ -38,9 +42,18 @@ impl ProcessTree {
         Self(children)
     }
 
-    /// The usage below a machine-init, which is the parent of all orphans of its Machine. Blocks.
-    pub(crate) fn take_usage(&mut self, init: i32, has_network: bool) -> Option<Usage> {
+    /// Forgets the runs that have ended.
+    pub(crate) fn retain_running(&self, runs: &mut TrafficOfRuns) {
+        let running = BTreeSet::from_iter(self.0.values().flatten().map(|stat| (stat.pid, stat.starttime)));
+        runs.retain(|run, _| running.contains(run));
+    }
+
+    /// The usage below a machine-init, which is the parent of all orphans of its Machine. `runs` is `None` for a Machine
+    /// without a network of its own. Blocks.
+    pub(crate) fn take_usage(&mut self, init: i32, runs: Option<&mut TrafficOfRuns>) -> Option<Usage> {
         let init = Process::new(init).and_then(|process| process.stat()).ok()?;
+        let run = (init.pid, init.starttime);
+        let is_adopted = u32::try_from(init.ppid) != Ok(std::process::id());
         let centiseconds = |ticks: u64| ticks * 100 / ticks_per_second();
         let uptime = <procfs::Uptime as procfs::Current>::current().ok()?.uptime;
         let mut usage = Usage {
@@ -59,8 +72,12 @@ impl ProcessTree {
             }
             open.extend(self.0.remove(&stat.pid).unwrap_or_default());
         }
-        if has_network && let Some(Ok(devices)) = first_process.map(|pid| Process::new(pid)?.dev_status()) {
-            usage.devices = BTreeMap::from_iter(devices).into_values().collect();
+        if let Some(runs) = runs
+            && let Some(Ok(devices)) = first_process.map(|pid| Process::new(pid)?.dev_status())
+        {
+            usage.devices = devices.iter().map(|(name, device)| (name.clone(), counts_of(device))).collect();
+            let first = || if is_adopted { Traffic::adopted(&usage.devices) } else { Traffic::default() };
+            runs.entry(run).or_insert_with(first).merge(&mut usage.devices);
         }
         Some(usage)
     }

@@ -20,6 +20,7 @@ use crate::error::MachineError;
 use crate::faults::FaultTable;
 use crate::log::files::LogFiles;
 use crate::processes::spawner::Spawner;
+use crate::processes::usage::TrafficOfRuns;
 use crate::volumes::files::Measurement;
 use crate::volumes::mounted::MountedVolumes;
 use crate::volumes::{SNAPSHOTS, VOLUMES};
@@ -55,9 +56,15 @@ pub(crate) struct MachineHost {
     pub(crate) log_files: LogFiles,
     pub(crate) mounted: MountedVolumes,
     pub(crate) faults: FaultTable,
-    /// The last metrics of the Machines, with their time on the monotonic clock.
-    pub(crate) usage: Arc<Mutex<Option<(u64, Families)>>>,
+    pub(crate) usage: Arc<Mutex<Measurements>>,
     last_number: Mutex<u32>,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Measurements {
+    /// The last metrics of the Machines, with their time on the monotonic clock.
+    pub(crate) last: Option<(u64, Families)>,
+    pub(crate) traffic: TrafficOfRuns,
 }
 
 impl MachineHost {
