@@ -254,7 +254,7 @@ fn main() -> ExitCode {
         Some("machine-init") => return skein_machine::machine_init_main(),
         Some(server::HELPER_SUBCOMMAND) => return server::helper_main(),
         Some(socket_keeper::SUBCOMMAND) => return socket_keeper::main(),
-        Some(skein_node::tcp_namespace::SUBCOMMAND) => return skein_node::tcp_namespace::main(),
+        Some(skein_node::namespace_helper::SUBCOMMAND) => return skein_node::namespace_helper::main(),
         Some(unit_stop::SUBCOMMAND) => return exit_code(stop_machines()),
         Some(chaos::shell::SUBCOMMAND) => return exit_code(chaos::shell::main()),
         Some(chaos::run::job::SUBCOMMAND) => return exit_code(chaos::run::job::main(steps::INTERPRETER)),

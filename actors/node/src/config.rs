@@ -178,6 +178,9 @@ pub struct NodeConfig {
     /// Whether Linux's TCP ends the connections of Machines and peers, in a network namespace of the node. Default `true`.
     #[serde(default = "yes", skip_serializing_if = "Clone::clone")]
     pub kernel_tcp: bool,
+    /// Whether the kernel forwards the packets between the Machines of this node. Default `true`.
+    #[serde(default = "yes", skip_serializing_if = "Clone::clone")]
+    pub kernel_forwarding: bool,
     /// Whether the operator's token can inject faults into this node and its links. Default `true`.
     #[serde(default = "yes", skip_serializing_if = "Clone::clone")]
     pub allow_faults: bool,

@@ -14,10 +14,10 @@ pub mod links;
 pub mod local_token;
 pub mod machine_token;
 pub mod mappings;
+pub mod namespace_helper;
 pub mod recover;
 pub mod secrets;
 pub mod server_ports;
-pub mod tcp_namespace;
 
 mod activity;
 mod api_calls;

@@ -18,7 +18,7 @@ use skein_model::sixpn::PrivateAddress;
 use skein_progress as progress;
 use skein_storage::cluster_store::ClusterStore;
 use skein_supervise::{SupervisorMessage, TaskGroup};
-use skein_wireguard::{Mesh, MeshSecret, NodePeer, PacketRouter, Peer, TcpNamespace};
+use skein_wireguard::{KernelPaths, Mesh, MeshSecret, NodePeer, PacketRouter, Peer};
 use tokio_util::sync::CancellationToken;
 
 use super::outside_network::OutsideConnector;
@@ -50,7 +50,7 @@ impl PrivateNetwork {
         identity: &Identity,
         links: LinkTable,
         outside: OutsideConnector,
-        namespace: Option<TcpNamespace>,
+        kernel: KernelPaths,
         tasks: &TaskGroup,
     ) -> anyhow::Result<Self> {
         let at = socket.local_addr()?;
@@ -66,9 +66,8 @@ impl PrivateNetwork {
         let own = identity.number();
         let cluster_store = outside.egress.cluster_store.clone();
         let supervisor = skein_supervise::spawn(clock::now, None).await?;
-        let router =
-            PacketRouter::new(own, Mesh::new(secret, socket), supervisor, Arc::new(outside), namespace)
-                .context("use the TCP namespace")?;
+        let router = PacketRouter::new(own, Mesh::new(secret, socket), supervisor, Arc::new(outside), kernel)
+            .context("use the TCP namespace")?;
         let filtering = Arc::new(FilteringRouter::new(router.clone(), cluster_store.clone()));
         Ok(Self { router, filtering, endpoint, own, links, cluster_store })
     }

@@ -89,6 +89,13 @@ impl Delivery {
         self.interfaces.load().get(&machine).is_some_and(|interface| interface.strong_count() > 0)
     }
 
+    /// Whether another Machine of the same network has an interface at this node.
+    pub(crate) fn has_neighbour(&self, machine: PrivateAddress) -> bool {
+        let interfaces = self.interfaces.load();
+        let all = PrivateAddress { number: 0, ..machine }..=PrivateAddress { number: u32::MAX, ..machine };
+        interfaces.range(all).any(|(other, interface)| *other != machine && interface.strong_count() > 0)
+    }
+
     /// Delivers a packet to a Machine or peer, on this node or another one.
     pub(crate) fn deliver(&self, to: PrivateAddress, bytes: &[u8]) -> Outcome {
         if to.is_peer() {

@@ -36,6 +36,7 @@ use self::dependencies::Dependencies;
 use self::effects::Effect;
 use self::proxied::{Choice, Connection, ProxiedConnections, connection_of};
 use crate::delivery::Delivery;
+use crate::hub::Hubs;
 use crate::outcome::Outcome;
 use crate::outside::OutsideNetwork;
 use crate::packets::reply;
@@ -53,6 +54,7 @@ pub(crate) struct AppFaults {
     is_active: AtomicBool,
     delivery: Arc<Delivery>,
     outside: Arc<dyn OutsideNetwork>,
+    hubs: Arc<Hubs>,
     /// Packets lock it only while a fault is active.
     traffic: Mutex<FaultyTraffic>,
     next_due_changed: Notify,
@@ -79,7 +81,7 @@ struct HeldPacket {
 }
 
 impl AppFaults {
-    pub(crate) fn new(delivery: Arc<Delivery>, outside: Arc<dyn OutsideNetwork>) -> Self {
+    pub(crate) fn new(delivery: Arc<Delivery>, outside: Arc<dyn OutsideNetwork>, hubs: Arc<Hubs>) -> Self {
         let traffic = FaultyTraffic {
             decider: Decider::default(),
             calls: Calls::default(),
@@ -94,6 +96,7 @@ impl AppFaults {
             is_active: false.into(),
             delivery,
             outside,
+            hubs,
             traffic: Mutex::new(traffic),
             next_due_changed: Notify::new(),
             healed: watch::Sender::new(()),
@@ -110,7 +113,10 @@ impl AppFaults {
 
     fn update_activity(&self, traffic: &FaultyTraffic) {
         let is_recording = traffic.calls.is_recording() || traffic.dependencies.is_recording();
-        self.is_active.store(is_recording || !traffic.decider.faults.is_empty(), Ordering::Relaxed);
+        let is_active = is_recording || !traffic.decider.faults.is_empty();
+        if self.is_active.swap(is_active, Ordering::Relaxed) != is_active {
+            self.hubs.divert_all(is_active);
+        }
     }
 
     pub(crate) fn record_dependencies(&self, time: Duration) {

@@ -12,6 +12,7 @@
 //! | `flows`, `link_probes` | connections that end at this node; whether the tunnels to other nodes work |
 //! | `kernel` | ends connections in Linux's TCP, in a network namespace of the node |
 //! | `faults` | the faults that `skein chaos` injects between apps |
+//! | `hub` | lets the kernel forward packets between the Machines of this node |
 //! | `size_probes` | the largest packet that each tunnel carries |
 //! | `delivery` | delivers packets to Machines, peers and other nodes |
 //! | `peer_actor` | the actor of each node and laptop that may have a tunnel |
@@ -27,6 +28,7 @@ mod endpoints;
 mod faults;
 mod flow_table;
 mod flows;
+mod hub;
 mod kernel;
 mod link_probes;
 mod mesh;
@@ -43,10 +45,11 @@ mod stack;
 mod stand_in;
 
 pub use endpoints::{MeshSecret, TunnelEndpoint, TunnelRemote};
+pub use hub::{HUB_DEVICE, HubNamespace, Namespaces};
 pub use kernel::{KeptConnection, TcpNamespace, layout};
 pub use mesh::Mesh;
 pub use outside::{OutboundFlow, OutsideNetwork, UdpEvent, UdpFlow};
 pub use peers::{NodePeer, Peer};
 pub use policies::Filters;
-pub use router::PacketRouter;
+pub use router::{KernelPaths, PacketRouter};
 pub use size_probes::TunnelTest;

@@ -85,8 +85,12 @@ impl OutcomeCounters {
         self.0[outcome as usize].fetch_add(count as u64, Ordering::Relaxed);
     }
 
-    /// Each outcome with its name.
-    pub(crate) fn values(&self) -> impl Iterator<Item = (&'static str, u64)> {
-        NAMES.into_iter().zip(self.0.iter().map(|count| count.load(Ordering::Relaxed)))
+    /// Each outcome with its name. `elsewhere` has further packets, which were not added here.
+    pub(crate) fn values(&self, elsewhere: &[(Outcome, u64)]) -> impl Iterator<Item = (&'static str, u64)> {
+        let mut counts = self.0.each_ref().map(|count| count.load(Ordering::Relaxed));
+        for (outcome, count) in elsewhere {
+            counts[*outcome as usize] += count;
+        }
+        NAMES.into_iter().zip(counts)
     }
 }

@@ -12,7 +12,7 @@ use std::{fmt, io};
 use ractor::ActorRef;
 use skein_clock as clock;
 use skein_cluster::BoxFuture;
-use skein_cluster::interface::{Interface, TcpFrame};
+use skein_cluster::interface::{self, Interface, TcpFrame};
 use skein_cluster::metrics::Families;
 use skein_model::app_faults::{AppFault, Clearance};
 use skein_model::dependency_use::DependencyUse;
@@ -29,6 +29,7 @@ use crate::delivery::Delivery;
 use crate::endpoints::TunnelRemote;
 use crate::faults::{self, AppFaults};
 use crate::flows::Flows;
+use crate::hub::{HubLinks, Hubs, Namespaces};
 use crate::kernel::{KernelTcp, TcpNamespace};
 use crate::link_probes::LinkProbes;
 use crate::mesh::Mesh;
@@ -50,6 +51,14 @@ fn private_address(address: SocketAddr) -> Option<PrivateAddress> {
     sixpn::private_address(address.ip())
 }
 
+/// The parts of the router's work that the kernel takes over.
+pub struct KernelPaths {
+    /// Without it, TCP connections end in user space.
+    pub tcp: Option<TcpNamespace>,
+    /// Without it, the router forwards all packets between the Machines of this node.
+    pub hubs: Option<Box<dyn Namespaces>>,
+}
+
 /// The packet router of a node. Clones share their state.
 #[derive(Clone)]
 pub struct PacketRouter(Arc<Inner>);
@@ -60,6 +69,8 @@ struct Inner {
     probes: LinkProbes,
     flows: Flows,
     faults: Arc<AppFaults>,
+    hubs: Arc<Hubs>,
+    hub_links: Option<Arc<HubLinks>>,
     outside: Arc<dyn OutsideNetwork>,
     /// Fragments of datagrams that leave the private network.
     reassembler: Mutex<Reassembler>,
@@ -80,11 +91,10 @@ impl fmt::Debug for PacketRouter {
 }
 
 impl PacketRouter {
-    /// The router of node `here`. It carries nothing before [`Self::open`]. Without a `namespace`, it ends TCP
-    /// connections in user space.
+    /// The router of node `here`. It carries nothing before [`Self::open`].
     ///
     /// # Errors
-    /// If the runtime cannot watch the descriptors of the namespace.
+    /// If the runtime cannot watch the descriptors of the TCP namespace.
     ///
     /// # Panics
     /// Outside of a Tokio runtime, which runs connections and DNS queries.
@@ -93,14 +103,18 @@ impl PacketRouter {
         mesh: Mesh,
         supervisor: ActorRef<SupervisorMessage>,
         outside: Arc<dyn OutsideNetwork>,
-        mut namespace: Option<TcpNamespace>,
+        paths: KernelPaths,
     ) -> io::Result<Self> {
+        let mut namespace = paths.tcp;
         let kept = namespace.as_mut().map(|namespace| std::mem::take(&mut namespace.connections));
         let mesh = Arc::new(mesh);
         let peer_actors = Arc::new(PeerActors::new(supervisor, Arc::clone(&mesh)));
         let delivery = Arc::new(Delivery::new(here, mesh));
         let policies = Arc::<Policies>::default();
-        let faults = Arc::new(AppFaults::new(Arc::clone(&delivery), Arc::clone(&outside)));
+        let hubs = Arc::<Hubs>::default();
+        let hub_links =
+            paths.hubs.map(|maker| HubLinks::new(Arc::clone(&hubs), Arc::clone(&delivery), maker));
+        let faults = Arc::new(AppFaults::new(Arc::clone(&delivery), Arc::clone(&outside), Arc::clone(&hubs)));
         let kernel =
             namespace.map(|namespace| KernelTcp::new(namespace, Arc::clone(&delivery), Arc::clone(&faults)));
         let inner = Inner {
@@ -113,6 +127,8 @@ impl PacketRouter {
                 kernel.transpose()?.map(Arc::new),
             ),
             faults,
+            hubs,
+            hub_links: hub_links.map(Arc::new),
             delivery,
             peer_actors,
             outside,
@@ -167,9 +183,14 @@ impl PacketRouter {
     }
 
     /// Resets the TCP connections that end at this node, and accepts no new ones. Their other ends would wait for a
-    /// node that no longer knows them.
+    /// node that no longer knows them. Also removes the hubs, because packets are lost while the kernel does that by
+    /// itself.
     pub async fn close(&self) {
         self.0.flows.close().await;
+        let hubs = Arc::clone(&self.0.hubs);
+        if let Err(error) = tokio::task::spawn_blocking(move || hubs.close()).await {
+            tracing::warn!(%error, "the hubs end only with this process");
+        }
     }
 
     /// The public key of this node's tunnels.
@@ -196,7 +217,9 @@ impl PacketRouter {
     /// other hosts and to the node's own servers end at once if the new filters deny them.
     pub fn set_filters(&self, filters: Filters) {
         let inner = &self.0;
+        let filtered = filters.keys().copied().collect();
         inner.policies.set(filters);
+        inner.hubs.divert_machines(filtered);
         inner.flows.end_denied(|client, protocol, to| {
             let is_served = to.ip() == sixpn::NAMESERVER || to.ip() == sixpn::server(client.network);
             inner.policies.permits_opening(client, Some((protocol, to.port())))
@@ -377,12 +400,22 @@ impl PacketRouter {
 
     /// The metrics of the private network.
     pub fn metrics(&self) -> Families {
-        let Inner { delivery, probes, outcomes, .. } = &*self.0;
+        let Inner { delivery, probes, outcomes, hubs, .. } = &*self.0;
+        let in_hubs = hubs.counts();
+        let in_hubs = [(Outcome::Delivered, in_hubs.delivered), (Outcome::Spoofed, in_hubs.spoofed)];
+        let linked = hubs.linked_machines();
+
         let mut families = Families::default();
         families.counters(
             "skein_sixpn_packets",
             "Packets of the private network, by result.",
-            outcomes.values().map(|(end, count)| (vec![("end", end.to_string())], count)),
+            outcomes.values(&in_hubs).map(|(end, count)| (vec![("end", end.to_string())], count)),
+        );
+        families.gauges(
+            "skein_hub_machines",
+            "Machines with a link to a hub, by who forwards their packets to other Machines of this node.",
+            [("kernel", linked.direct), ("node", linked.diverted)]
+                .map(|(path, count)| (vec![("path", path.to_owned())], count as f64)),
         );
         families.gauges(
             "skein_wireguard_one_way",
@@ -415,8 +448,19 @@ impl PacketRouter {
 
     /// Registers the interface of a Machine, until its last owner drops it.
     pub fn attach(&self, interface: &Arc<Interface>) {
-        if let Some(machine) = PrivateAddress::of(interface.address) {
-            self.0.delivery.attach(machine, interface);
+        let Some(machine) = PrivateAddress::of(interface.address) else { return };
+        self.0.delivery.attach(machine, interface);
+
+        if let Some(links) = &self.0.hub_links {
+            let this = self.clone();
+            let route = move |from: &Interface, frame: &mut [u8]| {
+                interface::route_frame(
+                    frame,
+                    |frame| this.route_frame(from, frame),
+                    |packet| this.route(from, packet),
+                )
+            };
+            links.add(machine, interface, Arc::new(route));
         }
     }
 

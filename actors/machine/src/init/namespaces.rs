@@ -166,8 +166,10 @@ pub(super) fn set_up(settings: &NamespaceSettings, launch: Option<&Launch>) -> R
     unistd::sethostname(&settings.hostname).at(NamespaceStep::Hostname)?;
     link::make_interface(&device).at(NamespaceStep::Interface)?;
     link::configure(settings.address, sixpn::GLOBAL_SERVICES).at(NamespaceStep::Addresses)?;
-    let of_image =
-        launch.and_then(|launch| launch.users.as_ref()).map(|map| (map.first_outside.gid, map.count));
+    let users = launch.and_then(|launch| launch.users.as_ref());
+    // A trusted Machine can have routes and firewall rules of its own, which would know no further interface.
+    link::permit_hub_link(!users.is_some_and(|map| map.is_trusted)).at(NamespaceStep::Addresses)?;
+    let of_image = users.map(|map| (map.first_outside.gid, map.count));
     allow_all_ports_and_ping(of_image.or(user.map(|user| (user.gid, 1))));
     reuse_closed_ports();
     if user.is_some_and(|user| user.uid == 0) {

@@ -24,6 +24,7 @@ use skein_model::isolation::{Isolation, IsolationChoice};
 use skein_model::sampling::Sampling;
 use skein_storage::store::Store;
 use skein_supervise::TaskGroup;
+use skein_wireguard::KernelPaths;
 
 use super::cluster::Cluster;
 use super::prepare::Prepared;
@@ -37,13 +38,14 @@ use crate::machine_api::MachineApiSockets;
 use crate::machine_network::RoutedMachines;
 use crate::machine_telemetry::{MachineTelemetry, OwnMachines};
 use crate::moves::RecordedMoves;
+use crate::namespace_helper::{HubNamespaces, obtain_tcp_namespace};
 use crate::outside_network::OutsideConnector;
 use crate::private::PrivateNetwork;
 use crate::socks::SocksSecrets;
 use crate::stall::Stall;
 use crate::trusted_roots::TrustedRoots;
 use crate::udp_flows::nat::Nat;
-use crate::{autostop, dns, machine_api, outside_address, secrets, tcp_namespace};
+use crate::{autostop, dns, machine_api, outside_address, secrets};
 
 /// The services of the node. No client and no other node can reach them yet.
 pub(super) struct Services {
@@ -145,16 +147,14 @@ impl Services {
         // Machines that outlive a restart keep these secrets, which are of use only on this server.
         let socks_secrets = SocksSecrets::new(&identity.data_key().only_first());
         let proxy_secrets = socks_secrets.clone();
-        let namespace = tcp_namespace::obtain(config, isolation, &prepared.sockets).await;
-        let private = PrivateNetwork::new(
-            wireguard,
-            identity,
-            cluster.table.clone(),
-            outside.clone(),
-            namespace,
-            tasks,
-        )
-        .await?;
+        let has_hubs = config.kernel_forwarding && isolation == Isolation::Netns;
+        let kernel = KernelPaths {
+            tcp: obtain_tcp_namespace(config, isolation, &prepared.sockets).await,
+            hubs: has_hubs.then(|| Box::new(HubNamespaces) as _),
+        };
+        let private =
+            PrivateNetwork::new(wireguard, identity, cluster.table.clone(), outside.clone(), kernel, tasks)
+                .await?;
         let mut init = InitProgram::new(OWN_PROGRAM, data_dir);
         for path in &config.hide_from_machines {
             init.hidden.push(std::path::absolute(path).context("find `hide_from_machines`")?);

@@ -116,6 +116,11 @@ pub fn route(bytes: &[u8], origin: Origin, here: NodeNumber) -> PacketAction {
     }
 }
 
+/// The location of an IPv6 packet's source, if that is in a private network.
+pub fn private_source(bytes: &[u8]) -> Option<PrivateAddress> {
+    PrivateAddress::of(parse_v6(bytes)?.src_addr())
+}
+
 /// Parses an IPv6 packet whose length field matches its length.
 pub(super) fn parse_v6(bytes: &[u8]) -> Option<Ipv6Packet<&[u8]>> {
     let packet = Ipv6Packet::new_checked(bytes).ok()?;

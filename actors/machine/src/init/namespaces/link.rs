@@ -8,11 +8,11 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 use std::os::fd::OwnedFd;
 
 use nix::net::if_::if_nametoindex;
+use skein_cluster::interface::MACHINE_DEVICE as NAME;
 use skein_model::sixpn;
 use skein_netlink::Netlink;
 pub(super) use skein_tun::open_device;
 
-const NAME: &str = "eth0";
 /// The index of the loopback interface, which is the first one in every network namespace.
 const LOOPBACK: u32 = 1;
 /// The packets that can wait for the node; further ones are lost. A TCP connection can have dozens in flight, so the
@@ -43,4 +43,9 @@ pub(super) fn configure(ipv6: Ipv6Addr, (ipv4, ipv4_bits): (Ipv4Addr, u8)) -> io
     netlink.add_address(index, ipv4.into(), ipv4_bits)?;
     netlink.add_default_route(index, ipv6.into())?;
     netlink.add_default_route(index, ipv4.into())
+}
+
+/// Tells the node whether it may add a link to a hub. With this setting, such a link gets no link-local address.
+pub(super) fn permit_hub_link(is_permitted: bool) -> io::Result<()> {
+    fs::write("/proc/sys/net/ipv6/conf/default/addr_gen_mode", if is_permitted { "1" } else { "0" })
 }
