@@ -199,6 +199,7 @@ async fn put(
     }
     let id = policy.id;
     state.propose(Command::PutPolicy { policy }).await?;
+    state.node().apply_policies();
     let facts = state.facts();
     let stored = facts.policies_of(app).find(|policy| policy.id == id);
     let stored = stored
@@ -214,6 +215,7 @@ async fn remove(
     let app = caller.accessible_app(&state.facts(), &app)?.id;
     let id = policy.parse().map_err(|_| ApiError::not_found("network policy"))?;
     state.propose(Command::RemovePolicy { app, id }).await?;
+    state.node().apply_policies();
     Ok(ok_true())
 }
 

@@ -39,6 +39,7 @@ use super::faults::InjectedFaults;
 use super::keys::KeyKeeper;
 use super::links::LinkRules;
 use super::mappings::Mappings;
+use super::policies::FilteringRouter;
 use super::readiness::Readiness;
 
 /// The parts of a running node.
@@ -77,6 +78,7 @@ pub struct NodeHandle {
     pub dns: Dns,
     /// The router of the Machines' private network.
     pub packet_router: PacketRouter,
+    pub(crate) filtering: Arc<FilteringRouter>,
     /// The static egress addresses of Machines.
     pub egress: Egress,
     pub autostop: Autostop,
@@ -107,6 +109,12 @@ pub struct NodeHandle {
 impl NodeHandle {
     pub fn convergence(&self) -> Convergence {
         self.control.convergence()
+    }
+
+    /// Applies the network policies that this node's cluster store has. The task that does this may not have run since the
+    /// last change.
+    pub fn apply_policies(&self) {
+        self.filtering.refresh();
     }
 
     pub(crate) fn readiness(&self) -> Readiness {

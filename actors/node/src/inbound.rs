@@ -65,6 +65,7 @@ impl Inbound for NodeInbound {
                     wait_until_seen(&this.node.reader, &versions, deadline)
                         .await
                         .map_err(|error| error.to_string())?;
+                    this.node.apply_policies();
                     Ok(Bytes::new())
                 }
                 Query::Ping => Ok(Bytes::new()),

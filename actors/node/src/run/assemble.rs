@@ -167,6 +167,7 @@ pub(super) async fn assemble(
         app_ports,
         dns,
         packet_router: private.router.clone(),
+        filtering: Arc::clone(&private.filtering),
         egress: outside.egress.clone(),
         autostop: autostop.1.clone(),
         resolver: prepared.resolver.clone(),
