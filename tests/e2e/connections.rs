@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use serde_json::json;
 
+use crate::as_root_and_as_nobody;
 use crate::external_hosts::{command_in, two_hosts};
 use crate::support::cluster::{TestEnvironment, User, json_string, local_address_for_dedicated_ipv6};
 use crate::support::process::{ChildGuard, run};
@@ -215,39 +216,48 @@ fn connections_of_clients_and_portable_machines_are_like_direct_ones() {
     assert_like_direct_connections(&cluster, &paths);
 }
 
-/// The TCP that ends the connections of Machines at their node.
+/// Who ends the connections of Machines at their node, and forwards their packets within it.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Stack {
+enum Carrier {
     Kernel,
-    UserSpace,
+    Node,
 }
 
-/// Restarts the nodes with another stack if necessary, and checks that they have it.
-fn use_stack(cluster: &Cluster, stack: Stack) {
+/// Restarts the nodes with another carrier if necessary, and checks that they have it.
+fn use_carrier(cluster: &Cluster, carrier: Carrier) {
     for node in cluster.node_names() {
-        if stack == Stack::UserSpace {
+        if carrier == Carrier::Node {
             let file = cluster.data_dir(&node).join("node.toml");
-            fs::write(&file, format!("kernel_tcp = false\n{}", fs::read_to_string(&file).unwrap())).unwrap();
+            let keys = "kernel_tcp = false\nkernel_forwarding = false\n";
+            fs::write(&file, keys.to_owned() + &fs::read_to_string(&file).unwrap()).unwrap();
             cluster.skein(&["node", "restart", &node]).expect_success();
         }
-        assert_eq!(cluster.metrics_page(&node).contains(ENTRIES), stack == Stack::Kernel, "{node}");
+        assert_eq!(cluster.metrics_page(&node).contains(ENTRIES), carrier == Carrier::Kernel, "{node}");
         let log = fs::read_to_string(cluster.data_dir(&node).join("node.log")).unwrap();
         let reasons = log.matches("ends TCP connections in user space").count();
-        assert_eq!(reasons, usize::from(stack == Stack::UserSpace), "{log}");
+        assert_eq!(reasons, usize::from(carrier == Carrier::Node), "{log}");
     }
 }
 
-#[test]
-fn connections_that_the_kernel_ends_are_like_direct_ones() {
-    connections_of_machines_with_a_network_are_like_direct_ones(Stack::Kernel);
+as_root_and_as_nobody! {
+    connections_that_the_kernel_carries_are_like_direct_ones
+    connections_that_the_node_carries_are_like_direct_ones
+}
+
+fn connections_that_the_kernel_carries_are_like_direct_ones(user: User) {
+    connections_of_machines_with_a_network_are_like_direct_ones(user, Carrier::Kernel);
+}
+
+fn connections_that_the_node_carries_are_like_direct_ones(user: User) {
+    connections_of_machines_with_a_network_are_like_direct_ones(user, Carrier::Node);
 }
 
 #[test]
-fn connections_that_end_in_user_space_are_like_direct_ones() {
-    connections_of_machines_with_a_network_are_like_direct_ones(Stack::UserSpace);
+fn kernel_carries_the_connections_for_a_user_with_subordinate_ids() {
+    connections_of_machines_with_a_network_are_like_direct_ones(User::WithSubordinateIds, Carrier::Kernel);
 }
 
-fn connections_of_machines_with_a_network_are_like_direct_ones(stack: Stack) {
+fn connections_of_machines_with_a_network_are_like_direct_ones(user: User, carrier: Carrier) {
     crate::support::run_with_load();
     require!(root);
     let (host, other_host) = two_hosts();
@@ -258,8 +268,8 @@ fn connections_of_machines_with_a_network_are_like_direct_ones(stack: Stack) {
     environment.netns_pid = Some(host.pid());
     let pool = "10.77.9.11,10.77.9.12,10.77.9.13,fd77:9::11,fd77:9::12,fd77:9::13";
     let args = ["--regions", "iad:2", "--no-demo", "--egress-addresses", pool];
-    let cluster = Cluster::up_as_user_in_environment(environment, User::Root, &args);
-    use_stack(&cluster, stack);
+    let cluster = Cluster::up_as_user_in_environment(environment, user, &args);
+    use_carrier(&cluster, carrier);
     deploy_server(&cluster);
     cluster.skein(&["ips", "allocate-v6", "-a", "steps", "--private"]).expect_success();
     for app in ["caller", "fixed"] {
@@ -277,6 +287,7 @@ fn connections_of_machines_with_a_network_are_like_direct_ones(stack: Stack) {
     }
     for ((caller, node), (fixed, fixed_node)) in callers.iter().zip(&fixed) {
         paths.push(Path::new(format!("Flycast at {node}"), Client::Machine(caller), "steps.flycast", 7000));
+        paths.push(Path::new(format!("6PN at {node}"), Client::Machine(caller), "steps.internal", 7000));
         paths.push(Path::new(
             format!("egress address at {fixed_node}"),
             Client::Machine(fixed),
@@ -285,20 +296,10 @@ fn connections_of_machines_with_a_network_are_like_direct_ones(stack: Stack) {
         ));
     }
     assert_like_direct_connections(&cluster, &paths);
-}
 
-#[test]
-fn kernel_ends_the_connections_for_ordinary_users_too() {
-    crate::support::run_with_load();
-    require!(root);
-    for user in [User::Nobody, User::WithSubordinateIds] {
-        let cluster = Cluster::up_as_user(user, &["--regions", "iad", "--no-demo"]);
-        use_stack(&cluster, Stack::Kernel);
-        deploy_server(&cluster);
-        cluster.skein(&["ips", "allocate-v6", "-a", "steps", "--private"]).expect_success();
-        let caller = cluster.machines_in("steps", "iad").remove(0);
-        let path = Path::new(format!("Flycast as {user:?}"), Client::Machine(&caller), "steps.flycast", 7000);
-        assert_like_direct_connections(&cluster, &[path]);
+    for node in cluster.node_names() {
+        let linked = cluster.metric_sum(&node, "skein_hub_machines{path=\"kernel\"");
+        assert_eq!(linked >= 2.0, carrier == Carrier::Kernel, "{node}: {linked}");
     }
 }
 

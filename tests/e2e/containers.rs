@@ -104,6 +104,16 @@ fn trusted_machine_has_its_own_kernel_objects_and_nothing_of_others() {
     ping("$FLY_PRIVATE_IP", 20).expect_success();
     app.exec("/usr/local/bin/ip address add fdaa:0:9::9/128 dev eth0 nodad").expect_success();
     assert!(!ping("fdaa:0:9::9", 2).status.success());
+
+    // Its own firewall rules and routes would know no link to a hub, so only its neighbour gets one.
+    app.cluster
+        .skein(&["machines", "run", "-a", "trusted", "-r", "iad", "--", "sleep", "600"])
+        .expect_success();
+    eventually("the neighbour has a link", TIMEOUT, || {
+        let linked = app.cluster.metric_sum("iad-1", "skein_hub_machines");
+        if linked > 0.0 { Ok(()) } else { Err(linked) }
+    });
+    assert_eq!(app.cluster.metric_sum("iad-1", "skein_hub_machines"), 1.0);
 }
 
 #[test]

@@ -65,10 +65,7 @@ fn kept_connections_are_reset_if_the_node_stays_away_or_crashes() {
 
 /// Sets the egress addresses that the node offers from its next start.
 fn set_pool(server: &Server, addresses: [&str; 2]) {
-    let file = server.path("node.toml");
-    let mut config: toml::Table = fs::read_to_string(&file).unwrap().parse().unwrap();
-    config.insert("egress_addresses".to_owned(), addresses.to_vec().into());
-    fs::write(file, config.to_string()).unwrap();
+    server.configure("egress_addresses", addresses.to_vec().into());
 }
 
 #[test]

@@ -38,6 +38,7 @@ mod full_disk;
 mod grants;
 mod hello;
 mod https_proxy;
+mod hubs;
 mod image_registry;
 mod images;
 mod interrupted;

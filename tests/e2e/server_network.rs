@@ -9,7 +9,7 @@ use std::process::Stdio;
 use serde_json::{Value, json};
 
 use crate::external_hosts::{command_in, two_hosts};
-use crate::support::cluster::{TestEnvironment, User, allow_all_users, json_string};
+use crate::support::cluster::{TestEnvironment, User, allow_all_users, json_string, sum_of_metrics};
 use crate::support::process::{ChildGuard, pids_with_env, run, signal, write_program};
 use crate::support::{TIMEOUT, eventually};
 
@@ -95,17 +95,61 @@ impl Server {
         run(command.args(args), TIMEOUT).expect_success();
     }
 
+    /// Sets a key of `node.toml` for the next start.
+    pub(crate) fn configure(&self, key: &str, value: toml::Value) {
+        let file = self.path("node.toml");
+        let mut config: toml::Table = fs::read_to_string(&file).unwrap().parse().unwrap();
+        config.insert(key.to_owned(), value);
+        fs::write(file, config.to_string()).unwrap();
+    }
+
+    pub(crate) fn node_pid(&self) -> u32 {
+        self.node.as_ref().unwrap().pid()
+    }
+
+    /// Stops the node's process until the result is dropped.
+    pub(crate) fn suspend_node(&self) -> SuspendedNode {
+        signal(self.node_pid(), "STOP");
+        SuspendedNode(self.node_pid())
+    }
+
+    pub(crate) fn log(&self) -> String {
+        fs::read_to_string(self.path("node.log")).unwrap()
+    }
+
+    #[track_caller]
     pub(crate) fn call(&self, method: &str, path: &str, body: &Value) -> Value {
+        self.try_call(method, path, body).unwrap()
+    }
+
+    /// Returns the response, or the text of an error.
+    pub(crate) fn try_call(&self, method: &str, path: &str, body: &Value) -> Result<Value, String> {
         let token = fs::read_to_string(self.path("data/operator.token")).unwrap();
         let header = format!("authorization: Bearer {}", token.trim());
         let url = format!("http://127.0.0.1:4280{path}");
         let args = ["-sS", "--fail-with-body", "-X", method, "-H", &header, "-d", &body.to_string(), &url];
-        serde_json::from_str(&run(command_in(&self.host, "curl").args(args), TIMEOUT).expect_success())
-            .unwrap_or_default()
+        let done = run(command_in(&self.host, "curl").args(args), TIMEOUT);
+        if !done.status.success() {
+            return Err(format!("{method} {path}: {}{}", done.stdout, done.stderr));
+        }
+        Ok(serde_json::from_str(&done.stdout).unwrap_or_default())
+    }
+
+    pub(crate) fn metrics_page(&self) -> String {
+        run(command_in(&self.host, "curl").args(["-sSf", "http://127.0.0.1:4280/metrics"]), TIMEOUT)
+            .expect_success()
+    }
+
+    /// The sum of the samples of a metric whose `label` has this value.
+    #[track_caller]
+    pub(crate) fn metric(&self, name: &str, label: &str, value: &str) -> f64 {
+        let page = self.metrics_page();
+        let labelled = page.lines().filter(|line| line.contains(&format!("{label}=\"{value}\"")));
+        sum_of_metrics(&Vec::from_iter(labelled).join("\n"), name)
     }
 
     /// The configuration of a Machine that runs a Python program. Its function `note` writes to the file `notes`.
-    fn config(&self, program: &str, mut more: Value) -> Value {
+    pub(crate) fn config(&self, program: &str, mut more: Value) -> Value {
         more["init"] = json!({"exec": ["python3", "-c", self.with_notes(program)]});
         json!({ "config": more })
     }
@@ -142,6 +186,14 @@ impl Server {
         eventually(&format!("{count} times {note:?}"), TIMEOUT, || {
             if self.count(note) >= count { Ok(()) } else { Err(self.notes()) }
         });
+    }
+}
+
+pub(crate) struct SuspendedNode(u32);
+
+impl Drop for SuspendedNode {
+    fn drop(&mut self) {
+        signal(self.0, "CONT");
     }
 }
 

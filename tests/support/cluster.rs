@@ -192,6 +192,16 @@ macro_rules! as_root_and_as_nobody {
     };
 }
 
+/// Returns the sum of the metrics on a page whose name and labels start with `prefix`.
+#[track_caller]
+pub(crate) fn sum_of_metrics(page: &str, prefix: &str) -> f64 {
+    let values = page.lines().filter(|line| line.starts_with(prefix));
+    let value = |line: &str| line.rsplit(' ').next()?.parse::<f64>().ok();
+    let values: Vec<f64> = values.map(|line| value(line).expect("name, labels and a number")).collect();
+    assert!(!values.is_empty(), "no metric starts with {prefix}: {page}");
+    values.iter().sum()
+}
+
 pub(crate) struct Cluster {
     pub(crate) environment: TestEnvironment,
     /// The output of `skein up --detach --json`.
@@ -371,6 +381,11 @@ impl Cluster {
     #[track_caller]
     pub(crate) fn metrics_page(&self, node: &str) -> String {
         let url = json_string(&self.node(node)["metrics"]);
+        if let Some(pid) = self.environment.netns_pid {
+            let mut command = Command::new("nsenter");
+            return run(command.args([&format!("--net=/proc/{pid}/ns/net"), "curl", "-sSf", &url]), TIMEOUT)
+                .expect_success();
+        }
         let address =
             url.trim_start_matches("http://").trim_end_matches("/metrics").parse().expect("http://ip:port");
         Request::get(address, "/metrics").expect_success().text()
@@ -379,12 +394,7 @@ impl Cluster {
     /// Returns the sum of a node's metrics whose name and labels start with `prefix`.
     #[track_caller]
     pub(crate) fn metric_sum(&self, node: &str, prefix: &str) -> f64 {
-        let page = self.metrics_page(node);
-        let values = page.lines().filter(|line| line.starts_with(prefix));
-        let value = |line: &str| line.rsplit(' ').next()?.parse::<f64>().ok();
-        let values: Vec<f64> = values.map(|line| value(line).expect("name, labels and a number")).collect();
-        assert!(!values.is_empty(), "no metric starts with {prefix}: {page}");
-        values.iter().sum()
+        sum_of_metrics(&self.metrics_page(node), prefix)
     }
 
     #[track_caller]
