@@ -32,9 +32,11 @@ fn one_node(args: &Args) -> anyhow::Result<Vec<Report>> {
     networks.extend(args.has_peer(BRIDGE).then(Network::bridge).transpose()?);
     let servers = Servers::start(networks, &REDIS, PORT)?;
     Ok(vec![
-        ONE_CLIENT.measure(args, &servers, "queries of one client, one node")?.with_wanted_ratio(BRIDGE, 0.8),
+        ONE_CLIENT
+            .measure(args, &servers, "queries of one client, one node")?
+            .with_wanted_ratio(BRIDGE, 0.95),
         MANY_CLIENTS.measure(args, &servers, "queries of 50 clients, one node")?,
-        LARGE_VALUES.measure(args, &servers, "queries for 100 kB, one node")?.with_wanted_ratio(BRIDGE, 0.7),
+        LARGE_VALUES.measure(args, &servers, "queries for 100 kB, one node")?.with_wanted_ratio(BRIDGE, 0.9),
     ])
 }
 
