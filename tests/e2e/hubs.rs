@@ -19,6 +19,7 @@ as_root_and_as_nobody! {
     programs_see_the_same_network_on_each_path
     forged_sources_and_other_organizations_are_dropped_on_each_path
     policy_applies_when_its_call_returns_on_each_path
+    fault_applies_when_its_call_returns_on_each_path
 }
 
 /// Who forwards the packets.
@@ -290,6 +291,34 @@ fn policy_applies_when_its_call_returns_on_each_path(user: User) {
         server.call("DELETE", &url, &json!({}));
         assert_eq!(web.call(&server, &db, 7000, ""), "echo", "{path:?}");
         assert_eq!(web.call(&server, &late, 7000, ""), "ConnectionRefusedError", "{path:?}");
+    }
+}
+
+fn fault_applies_when_its_call_returns_on_each_path(user: User) {
+    require!(root);
+    for path in [Path::Kernel, Path::Node] {
+        let server = path.start(user);
+        let [db, web] = talking_pair(&server);
+        path.wait_for(&server, 2);
+        let inject = |id: u64, effect: &str| {
+            let [from, to] = [&web, &db].map(|machine| json!([{"machines": {"id": machine.id}}]));
+            let fault = json!({"id": id, "from": from, "to": to, "one_way": false, "effect": effect});
+            server.call("PUT", "/skein/v1/faults/apps", &json!([fault]));
+        };
+
+        inject(1, "refuse");
+        assert_eq!(linked(&server)[0], 0.0, "{path:?}");
+        assert_eq!(web.call(&server, &db, 7000, ""), "ConnectionRefusedError", "{path:?}");
+        wait_for_more_answers(&server);
+
+        inject(2, "reset_open");
+        let answers = server.count("answer");
+        server.wait_for("reset", 1);
+        assert!(server.count("answer") <= answers + 1, "{path:?}: only an answer on its way may arrive");
+
+        server.call("PUT", "/skein/v1/faults/apps", &json!([]));
+        assert_eq!(web.call(&server, &db, 7000, ""), "echo", "{path:?}");
+        path.wait_for(&server, 2);
     }
 }
 
