@@ -100,7 +100,6 @@ impl Netlink {
     }
 
     /// The interface with this name, if there is one.
-    #[expect(clippy::wildcard_enum_match_arm, reason = "the kernel has no other answer")]
     pub fn link(&self, name: &str) -> io::Result<Option<Link>> {
         let mut link = LinkMessage::default();
         link.attributes = vec![LinkAttribute::IfName(name.to_owned())];

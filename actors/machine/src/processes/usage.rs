@@ -75,7 +75,8 @@ impl ProcessTree {
         if let Some(runs) = runs
             && let Some(Ok(devices)) = first_process.map(|pid| Process::new(pid)?.dev_status())
         {
-            usage.devices = devices.iter().map(|(name, device)| (name.clone(), counts_of(device))).collect();
+            let devices = BTreeMap::from_iter(devices).into_iter();
+            usage.devices = devices.map(|(name, device)| (name, counts_of(&device))).collect();
             let first = || if is_adopted { Traffic::adopted(&usage.devices) } else { Traffic::default() };
             runs.entry(run).or_insert_with(first).merge(&mut usage.devices);
         }

@@ -14,6 +14,7 @@ use skein_model::sixpn::PrivateAddress;
 use skein_netlink::Netlink;
 use skein_tun::offload;
 use tokio::io::Interest;
+use tokio::runtime::Handle;
 use tokio::sync::{Mutex, watch};
 use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
@@ -50,6 +51,8 @@ pub(crate) struct HubLinks {
     /// Changes when a Machine is attached.
     attached: watch::Sender<()>,
     has_warned: AtomicBool,
+    /// Its tasks end with the interface of their Machine, or with their hub.
+    runtime: Handle,
 }
 
 impl HubLinks {
@@ -61,6 +64,7 @@ impl HubLinks {
             linked: Mutex::default(),
             attached: watch::Sender::new(()),
             has_warned: false.into(),
+            runtime: Handle::current(),
         }
     }
 
@@ -75,7 +79,7 @@ impl HubLinks {
         let interface = Arc::downgrade(interface);
         let this = Arc::clone(self);
         self.attached.send_replace(());
-        tokio::spawn(async move {
+        self.runtime.spawn(async move {
             if removed.run_until_cancelled(this.until_neighbour(machine)).await.is_none() {
                 return;
             }
@@ -148,7 +152,7 @@ impl HubLinks {
 
         let hubs = Arc::clone(&self.hubs);
         let delivery = Arc::clone(&self.delivery);
-        tokio::spawn(async move {
+        self.runtime.spawn(async move {
             let reading = read_diverted(device, &delivery, route);
             if let Some(Err(error)) = removed.run_until_cancelled(reading).await {
                 tracing::error!(%error, "a hub can't be read and is removed; the node forwards its packets");

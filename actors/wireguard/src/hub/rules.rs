@@ -147,11 +147,10 @@ mod tests {
             let out = forward(&entries(&ports, NODE, &diversions), ports[&sender], source, target);
 
             let is_unseen = |machine| !diversions.all && !diversions.machines.contains(&machine);
-            let delivered = match packet::route(&bytes, Origin::Own(sender.address()), HERE) {
-                PacketAction::Here { to, .. } if is_unseen(sender) && is_unseen(to) => ports.get(&to),
-                _ => None,
-            };
-            prop_assert_eq!(out.filter(|out| *out != NODE), delivered.map(|port| port.0));
+            let action = packet::route(&bytes, Origin::Own(sender.address()), HERE);
+            let is_delivered = |to| action == PacketAction::Here { from: sender, to };
+            let delivered = ports.iter().find(|(to, _)| is_delivered(**to) && is_unseen(sender) && is_unseen(**to));
+            prop_assert_eq!(out.filter(|out| *out != NODE), delivered.map(|(_, port)| port.0));
             // The node knows the sender of a diverted packet only by its source.
             prop_assert_eq!(out.is_some(), PrivateAddress::of(source) == Some(sender));
         }

@@ -139,8 +139,9 @@ impl KernelTcp {
         if offload::readdress(head, from, to).is_none() {
             return Outcome::Malformed;
         }
-        match self.device.get_ref().write_vectored(&[IoSlice::new(head), IoSlice::new(rest)]) {
-            Ok(_) => Outcome::Carried,
+        // A TUN interface takes a frame whole or not at all.
+        match self.device.get_ref().write_vectored(&[IoSlice::new(head), IoSlice::new(rest)]).map(drop) {
+            Ok(()) => Outcome::Carried,
             // The client sends the packet again.
             Err(error) => {
                 tracing::debug!(%error, "the TCP namespace did not take a packet");
