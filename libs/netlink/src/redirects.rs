@@ -9,7 +9,7 @@ use netlink_packet_route::tc::{
     TcU32Key, TcU32Selector, TcU32SelectorFlags,
 };
 
-use crate::{CREATE, Netlink};
+use crate::socket::{CREATE, Netlink};
 
 /// The offset of the four bytes of an IPv6 header that end with the hop limit.
 const HOP_LIMIT_WORD: i32 = 4;

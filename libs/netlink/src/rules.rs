@@ -7,7 +7,7 @@ use netlink_packet_core::NLM_F_ACK;
 use netlink_packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 
-use crate::{CREATE, Netlink};
+use crate::socket::{CREATE, Netlink};
 
 /// Packets that arrive at an interface from a network are looked up in a table. If it has no route for them, the next rule
 /// applies.

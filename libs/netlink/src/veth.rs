@@ -14,7 +14,7 @@ use netlink_packet_route::neighbour::{
 use netlink_packet_route::route::{RouteAttribute, RouteHeader, RouteMessage, RouteProtocol, RouteType};
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 
-use crate::{CREATE, Netlink};
+use crate::socket::{CREATE, Netlink};
 
 /// The next hop of each [`PeerRoute`]. No interface has this address. It keeps the kernel from making an entry for each
 /// destination in its table of neighbours, which all namespaces of the host share.
