@@ -56,6 +56,7 @@ mod tests;
 pub mod fields {
     pub use crate::report::Report;
     pub use crate::syntax::toml::parse;
+    pub use crate::syntax::yaml::parse as parse_yaml;
     pub use crate::tree::{Key, Node, Value};
     pub use crate::value::{Fields, Item};
 }
@@ -66,9 +67,10 @@ pub use duration::{GoDuration, InvalidDuration};
 pub use groups::Mount;
 pub use load::{Format, Loaded, MAX_BYTES, load, load_with};
 pub use model::{
-    AppConfig, Autostop, Build, Concurrency, Deploy, Experimental, HttpOptions, HttpResponseOptions,
-    HttpService, Port, Probe, ProxyProtoOptions, ReplayCacheRule, RestartSection, ServiceSection,
-    ServiceSettings, TlsOptions, TopLevelCheck, VmSection, null_default,
+    Addresses, AppConfig, Autostop, Build, Concurrency, Deploy, Experimental, HttpOptions,
+    HttpResponseOptions, HttpService, Port, Probe, ProxyProtoOptions, ReplayCacheRule, RestartSection,
+    Runtime, ServiceSection, ServiceSettings, SkeinSection, TlsOptions, TopLevelCheck, VmSection,
+    null_default,
 };
 pub use platform::{Finding, Setting};
 pub use render::render;

@@ -2,6 +2,7 @@
 
 mod port;
 mod service;
+mod skein;
 
 use std::collections::BTreeMap;
 
@@ -12,6 +13,7 @@ pub use port::{
 use serde::Serialize;
 use serde_json::Value;
 pub use service::{HttpService, Probe, ServiceSection, ServiceSettings, TopLevelCheck};
+pub use skein::{Addresses, Runtime, SkeinSection};
 
 use crate::duration::GoDuration;
 
@@ -55,6 +57,9 @@ pub struct AppConfig {
     pub restart: Vec<RestartSection>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub vm: Vec<VmSection>,
+    /// `[skein]`: settings that flyctl does not have.
+    #[serde(skip_serializing_if = "SkeinSection::is_empty")]
+    pub skein: SkeinSection,
     /// All other keys as JSON, for example `mounts` and `statics`.
     #[serde(flatten)]
     pub kept: BTreeMap<String, Value>,

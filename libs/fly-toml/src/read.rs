@@ -10,6 +10,7 @@ mod positions;
 mod processes;
 mod restart;
 mod service;
+mod skein;
 mod vm;
 
 pub(crate) use positions::{PortClaim, Positions};
@@ -78,6 +79,9 @@ pub(crate) fn app_config(root: &Node, report: &mut Report<'_>) -> (AppConfig, Po
     // flyctl joins the sections in this order, which matters when several apply to the same process group.
     let sizes = fields.take_tables(&["compute", "computes", "vm"], report);
     config.vm = sizes.into_iter().map(|fields| vm::vm(fields, &mut positions, report)).collect();
+    if let Some(fields) = fields.take("skein").and_then(|item| item.fields(report)) {
+        config.skein = skein::skein(fields, report);
+    }
     fields.keep_all(kept::TOP, &mut config.kept, report);
     fields.finish(report);
     (config, positions)

@@ -20,7 +20,7 @@ const BUDGET_BASE: usize = 64 << 10;
 const NODE_COST: usize = 64;
 
 /// Parses a document. At the first syntax error it returns what was read before.
-pub(crate) fn parse(text: &str, report: &mut Report<'_>) -> Node {
+pub fn parse(text: &str, report: &mut Report<'_>) -> Node {
     let budget = text.len() * BUDGET_FACTOR + BUDGET_BASE;
     let offsets = ByteOffsets::new(text);
     let mut builder =

@@ -286,3 +286,18 @@ fn an_unknown_size_is_an_error_that_suggests_the_nearest() {
         assert!(messages[0].starts_with("2:10: error: vm[0].memory: expected a"), "{wrong}: {messages:#?}");
     }
 }
+
+#[test]
+fn table_of_skein_is_typed_and_survives_the_normal_form() {
+    let config = valid("[skein]\nruntime = \"image\"\nuser = 999\naddresses = \"both\"\n");
+
+    let expected = SkeinSection {
+        runtime: Some(Runtime::Image),
+        user: Some("999".to_owned()),
+        addresses: Some(Addresses::Both),
+    };
+    assert_eq!(config.skein, expected);
+    assert_eq!(load(serde_json::to_string(&config).unwrap(), Format::Json).config, Some(config));
+    assert!(messages("skein.addresses = \"privat\"")[0].ends_with("did you mean \"private\"?"));
+    assert!(messages("skein.usr = \"redis\"")[0].contains("did you mean `user`?"));
+}
