@@ -8,6 +8,8 @@ use fly_toml::{Format, Preset, preset};
 use skein_app_config as config;
 use skein_model::AppName;
 
+use crate::config::FileKind;
+
 /// The app that a command applies to.
 #[derive(Debug, Clone, Default, Args)]
 pub(crate) struct AppArg {
@@ -113,6 +115,7 @@ fn app_in_file(path: &Path) -> anyhow::Result<AppName> {
         }
         Err(error) => return Err(error).with_context(|| format!("read {}", path.display())),
     };
+    FileKind::require_app(path)?;
     let loaded = config::load(&bytes, Format::of(path));
     let name = loaded.app.with_context(|| format!("{} names no app; name one with -a", path.display()))?;
     Ok(name.parse()?)

@@ -1,5 +1,7 @@
 //! `skein config`: validates and shows a `fly.toml`. It needs no cluster.
 
+mod kind;
+
 use std::fs::File;
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
@@ -12,6 +14,7 @@ use serde::Serialize;
 use skein_app_config as config;
 use skein_model::ProcessGroup;
 
+pub(crate) use self::kind::FileKind;
 use super::ctx::Ctx;
 use super::out;
 
@@ -110,6 +113,7 @@ fn print_diagnostics(path: &Path, (loaded, text): &(Loaded, String)) {
 
 /// Reads a file. Returns the parsed configuration and the text.
 fn read(path: &Path) -> anyhow::Result<(Loaded, String)> {
+    FileKind::require_app(path)?;
     let context = || format!("read {}; -c names another file", path.display());
     let mut bytes = Vec::new();
     // Reads one byte more than the limit, which is enough to detect a file that is too long.

@@ -16,6 +16,7 @@ mod release;
 mod sources;
 
 use anyhow::{Context as _, bail};
+use fly_toml::Addresses;
 use serde::Serialize;
 use skein_api_client::{CallError, Client, MachineList, name_app};
 use skein_api_types::NodeJson;
@@ -25,7 +26,7 @@ use skein_clock as clock;
 use skein_model::machine::{DEPLOYMENT_KEY, MachineJson};
 use skein_model::region::Regions;
 use skein_model::tls::is_local;
-use skein_model::{AppName, MachineId, NetworkName, NodeName, OrgSlug};
+use skein_model::{AppName, MachineId, NetworkName, NodeName};
 use skein_releases::Role;
 use skein_releases::plan::Stage;
 use ulid::Ulid;
@@ -33,7 +34,7 @@ use ulid::Ulid;
 pub(crate) use self::args::{Deploy, DeployArgs, Placement};
 use self::contents::Contents;
 pub(crate) use self::environment::local_environment;
-use self::plan::{addresses_to_allocate, check_addresses};
+use self::plan::check_addresses;
 use self::preview::Preview;
 pub(crate) use self::release::one_off_config;
 use self::sources::Sources;
@@ -167,8 +168,11 @@ async fn plan_and_deploy(client: &Client, deploy: Deploy) -> anyhow::Result<Outc
     let is_first_deploy = existing.machines.iter().find(is_member).is_none()
         && existing.unknown_nodes.is_empty()
         && inventory.missing.machines.is_empty();
-    let new_addresses =
-        plan_addresses(client, &app, &contents.configs, deploy.flycast, is_first_deploy).await?;
+    let wanted = match file.skein.addresses.unwrap_or_default() {
+        Addresses::Public if deploy.flycast => Addresses::Private,
+        stated => stated,
+    };
+    let new_addresses = plan_addresses(client, &app, &contents.configs, wanted, is_first_deploy).await?;
 
     let change = |contents: &Contents| {
         let first_region = regions.first().filter(|region| !region.is_empty()).cloned();
@@ -213,7 +217,7 @@ async fn plan_and_deploy(client: &Client, deploy: Deploy) -> anyhow::Result<Outc
     let may_detach_volumes = preview.confirm_volumes(deploy.rollout.confirmed, status.has_rollouts)?;
     let image = contents.make_image(client, &app, &deploy, sources, architectures).await?;
 
-    ensure_app(client, &app, &deploy.org).await?;
+    ensure_app(client, &app, &deploy).await?;
     let secrets = deploy.secrets.iter().map(|(name, value)| (name.clone(), Some(value.clone()))).collect();
     stage_secrets(client, &app, secrets).await?;
     if let Some(image) = image {
@@ -224,7 +228,7 @@ async fn plan_and_deploy(client: &Client, deploy: Deploy) -> anyhow::Result<Outc
     }
     let (release, skipped) = if status.has_releases {
         let mut deployment = Deployment { may_detach_volumes, ..change(&contents)? };
-        release::complete(client, &app, &mut deployment.groups).await?;
+        release::complete(client, &app, &mut deployment.groups, deploy.image_cache.as_ref()).await?;
         let change = Change::Deploy(Box::new(deployment));
         let release = if deploy.rollout.detach {
             releases::begin(client, &app, &change).await?
@@ -265,7 +269,7 @@ async fn push(
     if !deploy.build_args.push {
         return Ok(None);
     }
-    ensure_app(client, app, &deploy.org).await?;
+    ensure_app(client, app, deploy).await?;
     let usual = image.digest()?.map(|digest| digest.deployment_tag());
     let name = image.send_as(client, app, deploy.build_args.label()?.or(usual.as_deref())).await?;
     client.barrier().await?;
@@ -318,18 +322,24 @@ async fn plan_addresses(
     client: &Client,
     app: &AppName,
     configs: &plan::Configs,
-    flycast: bool,
+    wanted: Addresses,
     is_first_deploy: bool,
 ) -> anyhow::Result<Vec<&'static str>> {
+    let flycast = wanted != Addresses::Public;
     if flycast && let Some(warning) = plan::check_flycast(configs.values())? {
         out::note(warning);
     }
     let addresses = client.ips(app).optional().await?.unwrap_or_default().ips;
-    let mut new_addresses = match flycast {
-        true => plan::private_addresses(configs.values(), &addresses),
-        false if is_first_deploy => addresses_to_allocate(configs.values(), &addresses),
-        false => Vec::new(),
-    };
+    let mut new_addresses = plan::new_addresses(configs, &addresses, wanted, is_first_deploy);
+    if wanted == Addresses::Private
+        && let Some(public) = addresses.iter().find(|ip| plan::PUBLIC_KINDS.contains(&ip.kind.as_str()))
+    {
+        out::note(&format!(
+            "warning: {app} stays public, since it has the address {0}; `skein ips release {0} -a {app}` removes it",
+            public.ip
+        ));
+    }
+
     let pools = client.pools().optional().await?.unwrap_or_default();
     if pools.allows_claims {
         // Only the user opens a port of the servers. The end of the deploy names the ports that stay closed.
@@ -353,9 +363,10 @@ async fn plan_addresses(
     Ok(new_addresses)
 }
 
-async fn ensure_app(client: &Client, app: &AppName, org: &OrgSlug) -> anyhow::Result<()> {
+async fn ensure_app(client: &Client, app: &AppName, deploy: &Deploy) -> anyhow::Result<()> {
     if client.app(app).ignore_body().optional().await?.is_none() {
-        apps::create(client, app, org, &NetworkName::default_network()).await?;
+        let Deploy { org, network, .. } = deploy;
+        apps::create(client, app, org, &network.clone().unwrap_or_else(NetworkName::default_network)).await?;
         out::note(&format!("app {app} was created in organization {org}"));
     }
     Ok(())

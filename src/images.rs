@@ -1,6 +1,7 @@
 //! `skein images`: lists and removes the images of an app. The submodules bring images into a cluster.
 
 mod builder;
+mod cache;
 mod credentials;
 pub(crate) mod ignore_file;
 mod source;
@@ -13,6 +14,7 @@ use clap::Subcommand;
 use skein_api_types::images::ImageJson;
 
 pub(crate) use self::builder::Build;
+pub(crate) use self::cache::ImageCache;
 pub(crate) use self::source::{ReadyImage, architecture};
 use crate::app_arg::AppArg;
 use crate::ctx::Ctx;

@@ -10,8 +10,12 @@ mod daemon;
 mod demo;
 mod descriptors;
 mod embedded;
+pub(crate) mod first_deploys;
+pub(crate) mod namespaces;
+pub(crate) mod project;
 mod report;
 mod run;
+pub(crate) mod scenario_file;
 mod traced_faults;
 
 use std::path::PathBuf;
@@ -19,6 +23,7 @@ use std::process::ExitCode;
 
 use anyhow::{Context as _, bail};
 use clap::Args;
+use skein_api_types::ClusterJson;
 use skein_machine::OWN_PROGRAM;
 use skein_machine::isolation::{ChosenIsolation, choose};
 use skein_model::AppName;
@@ -27,9 +32,10 @@ use skein_testbed::{ApiProxy, ClusterDir, ClusterName, Home, NodeSpec, Progress,
 
 use self::apps::App;
 use self::args::ClusterArgs;
-pub(crate) use self::args::directory;
+pub(crate) use self::args::{directory, mirror};
 use self::daemon::{Daemon, Order, Started};
 pub(crate) use self::embedded::{EmbeddedCluster, EmbeddedOptions, StoppedCluster, prepare_process};
+use self::project::Project;
 use self::report::Reporter;
 pub(crate) use self::run::{RunArgs, environment, run_command};
 use super::chaos::run::Interpreter;
@@ -60,22 +66,40 @@ pub(crate) struct UpArgs {
 
 /// What the options come to.
 struct Plan {
+    /// With the defaults of the project's scenario.
+    options: ClusterArgs,
     nodes: Vec<NodeSpec>,
     isolation: IsolationChoice,
     apps: Vec<App>,
+    /// The app whose addresses and log are shown.
+    front_app: Option<AppName>,
+    /// The file for whose sake Machines must have namespaces.
+    needs_namespaces: Option<PathBuf>,
     resumes: bool,
 }
 
 impl Plan {
     /// Checks the options before anything is started.
     fn new(order: &Order, dir: &ClusterDir) -> anyhow::Result<Self> {
-        let apps = apps::read(&order.options.config, &order.options.secrets, &order.command)?;
+        let project = Project::read(&order.options.files(), &order.options.secrets, &order.command)?;
+        let front_app = project.front_app().or(project.apps.first().map(|app| &app.name)).cloned();
+        let Project { apps, scenario } = project;
         let kept = dir.kept()?.filter(|_| dir.holder().is_none());
+
+        let mut options = order.options.clone();
+        let mut needs_namespaces = apps.iter().find(|app| app.needs_namespaces).map(|app| app.config.clone());
+        // A stopped cluster keeps its own settings.
+        if let (Some((scenario, path)), None) = (scenario, &kept) {
+            if options.isolation.is_none() && scenario.cluster.isolation == "netns" {
+                needs_namespaces = Some(path);
+            }
+            options = options.with_defaults(&scenario.cluster);
+        }
+
         let primary = apps.first().and_then(|app| app.primary);
-        let chosen = order
-            .options
+        let chosen = options
             .nodes(primary, kept.as_ref())
-            .and_then(|nodes| Ok((nodes, order.options.isolation(kept.as_ref())?)));
+            .and_then(|nodes| Ok((nodes, options.isolation(kept.as_ref())?)));
         let name = dir.name();
         let (nodes, isolation) = match kept {
             Some(_) => chosen.with_context(|| {
@@ -83,7 +107,31 @@ impl Plan {
             })?,
             None => chosen?,
         };
-        Ok(Self { nodes, isolation, apps, resumes: kept.is_some() })
+        Ok(Self { options, nodes, isolation, apps, front_app, needs_namespaces, resumes: kept.is_some() })
+    }
+
+    /// Deploys the apps one after the other, or else the sample app if it is wanted. Returns the front app.
+    async fn deploy(
+        &self,
+        cluster: &ClusterJson,
+        dir: &ClusterDir,
+        command: &[String],
+    ) -> anyhow::Result<Option<AppName>> {
+        if self.apps.is_empty() && !self.options.no_demo {
+            return demo::deploy(cluster, demo::on_each_node(demo::write(cluster, dir)?)?).await.map(Some);
+        }
+
+        let deploys = first_deploys::of_project(&self.apps, command, &first_deploys::regions(cluster), dir)?;
+        for (app, mut deploy) in self.apps.iter().zip(deploys) {
+            deploy.flycast |= self.options.flycast;
+            let deployed = demo::deploy(cluster, deploy).await;
+            if self.apps.len() > 1 {
+                deployed.with_context(|| format!("deploy {}", app.name))?;
+            } else {
+                deployed?;
+            }
+        }
+        Ok(self.front_app.clone())
     }
 }
 
@@ -145,7 +193,7 @@ async fn complete(order: &Order, plan: &Plan, dir: &ClusterDir, ctx: &Ctx) -> an
     let cluster =
         dir.read_description().context("read cluster.json")?.context("the cluster has just ended")?;
     note(&format!("cluster {} runs, but lacks its apps: they are deployed again", dir.name()));
-    let app = apps::deploy((&cluster, dir), &plan.apps, &order.options, &order.command).await;
+    let app = plan.deploy(&cluster, dir, &order.command).await;
     let next_steps = || report::next_steps(dir.name(), &order.options, &order.command);
     let app = app.map_err(|error| anyhow::anyhow!("{error:#}\n{}", next_steps()))?;
     std::fs::remove_file(dir.unready_mark()).context("mark the cluster as ready")?;
@@ -204,6 +252,9 @@ impl Up {
 
     /// Chooses the isolation of Machines. All nodes are on this host, so a single test is enough.
     async fn isolation(&self) -> anyhow::Result<Isolation> {
+        if let Some(file) = &self.plan.needs_namespaces {
+            namespaces::require(file, self.plan.isolation).await?;
+        }
         let ChosenIsolation { isolation, reason } =
             match choose(self.plan.isolation, OWN_PROGRAM.as_ref()).await {
                 Ok(chosen) => chosen,
@@ -226,7 +277,7 @@ impl Up {
 
     async fn launch(&self, isolation: Isolation) -> anyhow::Result<Testbed> {
         let Plan { nodes, resumes, .. } = &self.plan;
-        let options = self.order.options.launch_options(
+        let options = self.plan.options.launch_options(
             (self.dir.name(), &self.state_root),
             nodes.clone(),
             isolation,
@@ -293,12 +344,11 @@ impl Up {
     /// Returns the app whose addresses and log are shown.
     async fn deploy(&self, testbed: &Testbed) -> anyhow::Result<Option<AppName>> {
         let cluster = testbed.describe();
-        let Order { options, command, .. } = &self.order;
         let kept_app = if self.plan.resumes { demo::until_resumed(&cluster).await? } else { None };
         if self.plan.resumes && self.plan.apps.is_empty() {
             return Ok(kept_app);
         }
-        apps::deploy((&cluster, &self.dir), &self.plan.apps, options, command).await
+        self.plan.deploy(&cluster, &self.dir, &self.order.command).await
     }
 }
 

@@ -104,7 +104,8 @@ pub(crate) async fn run(args: RunArgs, ctx: &Ctx, interpreter: Interpreter) -> E
 
 async fn run_all(args: RunArgs, ctx: &Ctx, interpreter: Interpreter) -> anyhow::Result<ExitCode> {
     reports::check(&args.report)?;
-    let (context, scenarios) = match check_scenarios(&args.scenario, args.project, ctx, interpreter).await {
+    let (mut context, scenarios) = match check_scenarios(&args.scenario, args.project, ctx, interpreter).await
+    {
         Ok(checked) => checked,
         Err(error) => {
             out::error(&error);
@@ -118,6 +119,7 @@ async fn run_all(args: RunArgs, ctx: &Ctx, interpreter: Interpreter) -> anyhow::
         }
     };
 
+    let _images = if scenarios.len() > 1 { Some(context.share_images()?) } else { None };
     let seed = args.seed.unwrap_or_else(random_seed);
     let mut signals = Signals::new()?;
     let mut runs = Vec::new();
@@ -174,7 +176,9 @@ async fn check_scenarios(
         let cannot_run = || format!("the scenario {} can't be run", found.name);
         prepare::check(&found.scenario, &context.project, context.running.as_ref(), interpreter)
             .with_context(cannot_run)?;
-        match prepare::check_isolation(&found.scenario, context.running.as_ref()).await {
+        context.check_namespaces(&found.scenario).await.with_context(cannot_run)?;
+        let isolated = prepare::check_isolation(&found.scenario, context.running.as_ref()).await;
+        match isolated.and_then(|()| context.project.check_use(&found.scenario)) {
             Ok(()) => scenarios.push(found),
             Err(error) if name == "all" => {
                 out::note(&format!("warning: {} is left out: {error:#}", found.name))

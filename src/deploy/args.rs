@@ -4,12 +4,13 @@ use std::path::PathBuf;
 
 use anyhow::{Context as _, bail};
 use clap::{ArgAction, Args};
-use skein_model::{AppName, OrgSlug};
+use skein_model::{AppName, NetworkName, OrgSlug};
 
 use super::build_args::BuildArgs;
 use super::origin::Origin;
 use super::release::RolloutArgs;
 use crate::app_arg::{find_config, pair};
+use crate::images::ImageCache;
 use crate::out;
 
 /// The arguments of `skein deploy`.
@@ -60,6 +61,9 @@ pub(crate) struct DeployArgs {
     /// Prints the plan, and changes nothing
     #[arg(long)]
     dry_run: bool,
+    /// Where the runs of a search share their images
+    #[arg(long, hide = true)]
+    image_cache: Option<PathBuf>,
     #[command(flatten)]
     of_platform: PlatformArgs,
     /// The command that the Machines run, if the configuration has no [processes]
@@ -121,6 +125,8 @@ pub(crate) struct Deploy {
     pub app: Option<AppName>,
     /// The organization of the app if the deploy creates it.
     pub org: OrgSlug,
+    /// The private network of the app if the deploy creates it; `None` for the default one.
+    pub network: Option<NetworkName>,
     /// Where new Machines are created.
     pub placement: Placement,
     /// The address of a server that already runs, instead of a process.
@@ -133,6 +139,7 @@ pub(crate) struct Deploy {
     pub origin: Option<Origin>,
     /// Replaces the image that the file names.
     pub image: Option<String>,
+    pub image_cache: Option<ImageCache>,
     pub build_args: BuildArgs,
     pub env: Vec<(String, String)>,
     pub rollout: RolloutArgs,
@@ -153,12 +160,14 @@ impl Deploy {
             config,
             app: None,
             org,
+            network: None,
             placement,
             external: None,
             flycast: false,
             command: Vec::new(),
             origin: None,
             image: None,
+            image_cache: None,
             build_args: BuildArgs::default(),
             env: Vec::new(),
             rollout: RolloutArgs::default(),
@@ -192,6 +201,7 @@ impl TryFrom<DeployArgs> for Deploy {
             image,
             rollout,
             dry_run,
+            image_cache,
             of_platform,
             command,
         } = args;
@@ -220,12 +230,14 @@ impl TryFrom<DeployArgs> for Deploy {
             config,
             app,
             org,
+            network: None,
             placement,
             external,
             flycast,
             command,
             origin,
             image,
+            image_cache: image_cache.map(|directory| ImageCache { directory }),
             build_args,
             env,
             rollout,

@@ -4,11 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail};
-use fly_toml::AppConfig;
+use fly_toml::{AppConfig, Runtime};
 use skein_api_client::Client;
 use skein_api_types::StatusJson;
 use skein_app_config::stated_guest;
 use skein_machine::APP_DIRECTORY;
+use skein_machine::privileged::USER_KEY;
 use skein_model::AppName;
 use skein_model::machine::{DIRECTORY_KEY, ImageRef, Init, MachineConfig, MachineJson};
 use skein_node::host_id;
@@ -90,6 +91,9 @@ impl Contents {
             }
             false => {}
         }
+        if sources.file.skein.user.is_some() {
+            out::note("warning: `user` of [skein] applies only to an image: add runtime = \"image\" there");
+        }
         let release = configs.values().next().zip(project.release_command).map(|(config, exec)| {
             let mut release = release::one_off_config(config, Init { exec, ..Init::default() });
             release.metadata.extend(metadata);
@@ -116,6 +120,7 @@ impl Contents {
         }
         for (group, config) in &mut configs {
             config.guest = stated_guest(&file, group.as_str());
+            config.metadata.extend(file.skein.user.clone().map(|user| (USER_KEY.to_owned(), user)));
         }
         guest_files::add_statics(&mut configs, &file, &BTreeMap::new());
         guest_files::add_files(&mut configs, sources)?;
@@ -151,6 +156,7 @@ impl Contents {
         architectures: BTreeSet<String>,
     ) -> anyhow::Result<Option<ReadyImage>> {
         let options = sources.build_args;
+        let cache = deploy.image_cache.as_ref();
         let image = match self.origin {
             Origin::InPlace => None,
             Origin::Copy => {
@@ -172,7 +178,7 @@ impl Contents {
                     secrets: options.secrets()?,
                     uses_cache: !options.no_cache,
                 };
-                Some(ReadyImage::build(&build, architectures).await?)
+                Some(ReadyImage::build(&build, architectures, cache).await?)
             }
             Origin::Image => {
                 let name = sources.file.build.image.as_deref().context("invariant: an image is named")?;
@@ -180,7 +186,7 @@ impl Contents {
                     Some(_) => deploy.directory.clone().unwrap_or_default(),
                     None => sources.beside_config(""),
                 };
-                Some(ReadyImage::named(client, name, &directory).await?)
+                Some(ReadyImage::named_or_cached(client, name, &directory, cache).await?)
             }
         };
         if self.origin == Origin::Image && options.asks_for_build() {
@@ -223,7 +229,15 @@ fn origin_of(
     // The sample app and a server that runs already need no files.
     let needs_no_files = project.is_some_and(|project| project.commands.is_empty());
     let options = sources.build_args;
-    match (deploy.origin, images::architecture(status)) {
+    let names_image = names_image(sources.file);
+    let demanded = match sources.file.skein.runtime.unwrap_or_default() {
+        Runtime::Image if names_image => Some(Origin::Image),
+        Runtime::Image if !needs_no_files => Some(Origin::Build),
+        Runtime::Image | Runtime::Auto => None,
+    };
+    // A Procfile or `package.json` beside an app that names an image may be that of another app.
+    let is_meant = |project: &&Project| !(names_image && project.has_found_command);
+    match (deploy.origin.or(demanded), images::architecture(status)) {
         (None | Some(Origin::Image | Origin::Copy), _) if needs_no_files => Ok(Origin::InPlace),
         (Some(_), Err(refusal)) => Err(refusal),
         (Some(origin), Ok(_)) => Ok(origin),
@@ -231,7 +245,7 @@ fn origin_of(
         (None, Err(_)) => Ok(Origin::InPlace),
         (None, Ok(_)) if options.asks_for_build() || options.build_only => {
             Ok(origin::choose(DeployCircumstances {
-                names_image: names_image(sources.file),
+                names_image,
                 has_dockerfile: sources.dockerfile().is_some() || options.asks_for_build(),
                 ..DeployCircumstances::default()
             }))
@@ -239,9 +253,9 @@ fn origin_of(
         (None, Ok(_)) => Ok(origin::choose(DeployCircumstances {
             is_local,
             has_commands: project.is_some(),
-            has_programs: project.is_some_and(|project| project.has_programs(sources.file)),
+            has_programs: project.filter(is_meant).is_some_and(|project| project.has_programs(sources.file)),
             has_run_in_place: existing.iter().any(origin::runs_in_place),
-            names_image: names_image(sources.file),
+            names_image,
             has_dockerfile: sources.dockerfile().is_some(),
         })),
     }

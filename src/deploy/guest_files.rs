@@ -11,9 +11,12 @@ use skein_machine::files::MAX_FILES_BYTES;
 use skein_machine::validate::check_config;
 use skein_model::machine::{GuestFile, Static};
 
+use super::image_paths::is_executable;
 use super::plan::Configs;
 use super::sources::Sources;
 use crate::out;
+
+const EXECUTABLE_MODE: u32 = 0o755;
 
 fn text(table: &Value, key: &str) -> Option<String> {
     table[key].as_str().filter(|text| !text.is_empty()).map(str::to_owned)
@@ -46,6 +49,7 @@ pub(super) fn add_files(configs: &mut Configs, sources: Sources<'_>) -> anyhow::
     let mut all = Vec::new();
     for table in sources.file.tables("files") {
         let local = text(table, "local_path").map(|path| sources.directory.join(path));
+        let mode = local.as_deref().is_some_and(is_executable).then_some(EXECUTABLE_MODE);
         let content = local.map(|path| {
             let mut bytes = Vec::new();
             let read = std::fs::File::open(&path)
@@ -57,7 +61,7 @@ pub(super) fn add_files(configs: &mut Configs, sources: Sources<'_>) -> anyhow::
             guest_path: text(table, "guest_path").unwrap_or_default(),
             raw_value: content.transpose()?.or_else(|| table["raw_value"].as_str().map(str::to_owned)),
             secret_name: text(table, "secret_name"),
-            mode: None,
+            mode,
         };
         all.push((file, table["processes"].as_array().filter(|groups| !groups.is_empty())));
     }

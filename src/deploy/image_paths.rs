@@ -58,10 +58,29 @@ impl ImagePaths {
         };
         // Several directories can be copied into the working directory. The project's own is the most complete.
         let directories: Vec<_> = paths.copies_of(&image.workdir).filter(|local| local.is_dir()).collect();
-        if let Some(first) = directories.first().filter(|_| !directories.contains(&paths.context)) {
-            paths.directory.clone_from(first);
+        if !directories.contains(&paths.context)
+            && let Some(directory) = directories.into_iter().next().or_else(|| paths.source_of_workdir())
+        {
+            paths.directory = directory;
         }
         paths
+    }
+
+    /// The directory of the project that has most of what is copied into the working directory one by one.
+    fn source_of_workdir(&self) -> Option<PathBuf> {
+        // Everything is below `/`, which is the working directory without `WORKDIR`.
+        top_directory(&self.workdir)?;
+
+        let mut sources = Vec::new();
+        for Copied { in_image, local } in &self.copies {
+            let Ok(below) = in_image.strip_prefix(&self.workdir) else { continue };
+            let source = local.ancestors().nth(below.components().count());
+            sources.push(source.filter(|source| local.ends_with(below) && source.starts_with(&self.context)));
+        }
+        let has_most = |source: &&Path| {
+            2 * sources.iter().filter(|other| **other == Some(*source)).count() > sources.len()
+        };
+        sources.iter().copied().flatten().find(has_most).map(Path::to_owned)
     }
 
     /// Lets the app run in the project's directory instead of the directory that is copied to `WORKDIR`.

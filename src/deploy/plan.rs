@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use anyhow::{Context as _, bail};
-use fly_toml::AppConfig;
+use fly_toml::{Addresses, AppConfig};
 use skein_api_types::address_check;
 use skein_api_types::ips::{self, IpJson};
 use skein_app_config::machine_config;
@@ -16,6 +16,11 @@ use skein_releases::Role;
 use skein_releases::plan::Step;
 
 use super::project::Project;
+
+/// The kinds of addresses at which the Internet reaches an app.
+pub(super) const PUBLIC_KINDS: [&str; 3] = ["v4", "v6", "shared_v4"];
+/// The `PORT` of a Procfile's command without a service, which is the default of `internal_port`.
+const DEFAULT_PORT: u16 = 8080;
 
 /// The configurations of Machines by process group.
 pub(super) type Configs = BTreeMap<ProcessGroup, MachineConfig>;
@@ -43,6 +48,11 @@ pub(super) fn configs(
             }
             config.init = Init { exec: command.clone(), ..Init::default() };
             config.env = project.env.clone().into_iter().chain(config.env).collect();
+            if project.procfile_groups.contains(group) {
+                let service = config.services.iter().find(|service| service.is_tcp());
+                let port = service.map_or(DEFAULT_PORT, |service| service.internal_port);
+                config.env.entry("PORT".to_owned()).or_insert_with(|| port.to_string());
+            }
             if let Some(signal) = &project.stop_signal {
                 config.stop_config.get_or_insert_default().signal = Some(signal.clone());
             }
@@ -54,7 +64,28 @@ pub(super) fn configs(
     Ok(configs)
 }
 
-/// The kinds of addresses that the first deploy allocates.
+/// The kinds of addresses that a deploy allocates. Only the first one makes an app public.
+pub(super) fn new_addresses(
+    configs: &Configs,
+    existing: &[IpJson],
+    wanted: Addresses,
+    is_first_deploy: bool,
+) -> Vec<&'static str> {
+    let mut kinds = match wanted {
+        Addresses::Public if is_first_deploy => addresses_to_allocate(configs.values(), existing),
+        Addresses::Both if is_first_deploy => {
+            let public = Vec::from_iter(existing.iter().filter(|ip| ip.kind != ips::PRIVATE).cloned());
+            addresses_to_allocate(configs.values(), &public)
+        }
+        Addresses::Public | Addresses::Both | Addresses::Private => Vec::new(),
+    };
+    if wanted != Addresses::Public {
+        kinds.extend(private_addresses(configs.values(), existing));
+    }
+    kinds
+}
+
+/// The kinds of public addresses that an app's services need.
 pub(super) fn addresses_to_allocate<'a>(
     configs: impl Iterator<Item = &'a MachineConfig> + Clone,
     existing: &[IpJson],
@@ -126,8 +157,8 @@ pub(super) fn check_flycast<'a>(
     if configs.flat_map(|config| &config.services).all(|service| service.is_udp() || service.ports.is_empty())
     {
         bail!(
-            "Flycast carries no UDP, and the app has no other ports; deploy without --flycast. Without [[services.ports]] \
-             the app stays private, and Machines reach it by its name in .internal"
+            "Flycast carries no UDP, and the app has no other ports; deploy without --flycast and without `addresses` in \
+             [skein]. Without [[services.ports]] the app stays private, and Machines reach it by its name in .internal"
         );
     }
     Ok(Some(

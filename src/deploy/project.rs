@@ -17,6 +17,7 @@ use super::image_paths::{ImagePaths, Place, is_executable};
 use super::sources::{DOCKERFILES, Sources};
 use crate::text;
 
+const PROCFILE: &str = "Procfile";
 /// Where builders without a Dockerfile put an app.
 const USUAL_DIRECTORIES: [&str; 2] = ["/app", "/workspace"];
 /// Variables that describe this host and its user. `ENV` does not replace them.
@@ -27,6 +28,10 @@ const HOST_VARIABLES: [&str; 2] = ["HOME", "PATH"];
 pub(super) struct Project {
     /// The command of each process group that does not run the sample app.
     pub(super) commands: BTreeMap<String, Vec<String>>,
+    /// The groups whose command is that of the `Procfile`, which by convention listens on `$PORT`.
+    pub(super) procfile_groups: BTreeSet<String>,
+    /// Whether a command was found in the directory's files, since nothing else names one.
+    pub(super) has_found_command: bool,
     pub(super) release_command: Option<Vec<String>>,
     /// Variables that `[env]` and secrets can replace.
     pub(super) env: BTreeMap<String, String>,
@@ -68,8 +73,8 @@ impl Project {
                 .notes
                 .push(format!("the command given is not used: {} says what the app runs", config.display()));
         }
-        // The platform does not build an app that has an image, so its Dockerfile serves only to find a command.
-        let reads_dockerfile = file.build.image.is_none() || (needs_command && given.is_empty());
+        // The platform does not build an app that has an image, so a Dockerfile beside it is that of another app.
+        let reads_dockerfile = file.build.image.as_deref().is_none_or(str::is_empty);
         let found = if reads_dockerfile { find_dockerfile(sources, &mut project.notes)? } else { None };
         let mut docker = found.map(|(name, image)| Dockerfile::new(name, image, sources));
 
@@ -83,6 +88,11 @@ impl Project {
             };
             project.notes.push(format!("the app runs `{}`, as {source} says", words.join(" ")));
             default_command = Some(words);
+            project.has_found_command = true;
+            if !is_of_image && source == PROCFILE {
+                let groups = inits.iter().filter(|(_, init)| !has_words(init));
+                project.procfile_groups = groups.map(|(group, _)| (*group).to_owned()).collect();
+            }
             docker.iter_mut().filter(|_| !is_of_image).for_each(|docker| docker.paths.run_in_project());
         } else if default_command.is_some() {
             docker.iter_mut().for_each(|docker| docker.paths.run_in_project());
@@ -210,7 +220,7 @@ fn find_dockerfile(sources: Sources<'_>, notes: &mut Vec<String>) -> anyhow::Res
 /// The command of the `Procfile` or of `package.json`, and the name of that file.
 fn other_command(sources: Sources<'_>, notes: &mut Vec<String>) -> anyhow::Result<(String, Vec<String>)> {
     let read = |name| text::read_file(&sources.directory.join(name)).with_context(|| format!("read {name}"));
-    let procfile = read("Procfile")?.unwrap_or_default();
+    let procfile = read(PROCFILE)?.unwrap_or_default();
     let types = command::process_types(&procfile);
     let serving = command::serving_type(&types);
     for (name, _) in types.iter().filter(|found| Some(**found) != serving) {
@@ -227,7 +237,7 @@ fn other_command(sources: Sources<'_>, notes: &mut Vec<String>) -> anyhow::Resul
         }
     }
     if let Some((_, line)) = serving {
-        return Ok(("Procfile".to_owned(), command::shell(line)));
+        return Ok((PROCFILE.to_owned(), command::shell(line)));
     }
     let script = read("package.json")?.map(|text| command::start_script(&text)).transpose();
     match script.context("read package.json")?.flatten() {

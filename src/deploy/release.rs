@@ -18,7 +18,7 @@ use skein_releases::RELEASE_GROUP;
 use skein_releases::target::SCALED_KEY;
 
 use super::plan::Configs;
-use crate::images::ReadyImage;
+use crate::images::{ImageCache, ReadyImage};
 use crate::out::Confirmed;
 use crate::period::duration;
 
@@ -147,7 +147,12 @@ pub(super) fn groups(configs: Configs, file: &AppConfig) -> Groups {
 }
 
 /// Pulls the images of machine checks, and lets groups keep the sizes of `skein scale` unless the file states one.
-pub(super) async fn complete(client: &Client, app: &AppName, groups: &mut Groups) -> anyhow::Result<()> {
+pub(super) async fn complete(
+    client: &Client,
+    app: &AppName,
+    groups: &mut Groups,
+    cache: Option<&ImageCache>,
+) -> anyhow::Result<()> {
     let current = client.releases(app).await?.into_iter().find(|release| release.is_current);
     let mut before = match current {
         Some(current) => client.release_target(app, current.number).await?.groups,
@@ -163,7 +168,7 @@ pub(super) async fn complete(client: &Client, app: &AppName, groups: &mut Groups
             config.metadata.insert(SCALED_KEY.to_owned(), "true".to_owned());
         }
         for check in checks.iter_mut().filter(|check| check.names_image() && check.image != config.image) {
-            let image = ReadyImage::named(client, &check.image, Path::new("")).await?;
+            let image = ReadyImage::named_or_cached(client, &check.image, Path::new(""), cache).await?;
             check.image = image.send(client, app).await?;
         }
     }

@@ -12,6 +12,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
+use serde::Serialize;
 use skein_images::local::{Ignore, write_context};
 use tokio::process::Command;
 
@@ -26,9 +27,10 @@ const SECRET_PREFIX: &str = "SKEIN_BUILD_SECRET_";
 const INFO_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The input of a build. It has no `Debug` output, because it contains secrets.
-#[derive(Clone)]
+#[derive(Clone, Serialize)]
 pub(crate) struct Build {
-    /// Names the image in the builder's own store.
+    /// Names the image in the builder's own store. Apps with the same input share an image of the cache.
+    #[serde(skip)]
     pub(crate) app: String,
     pub(crate) context: PathBuf,
     pub(crate) dockerfile: PathBuf,

@@ -16,6 +16,7 @@ use tempfile::TempDir;
 use tokio::task::spawn_blocking;
 
 use super::builder::Build;
+use super::cache::{CacheEntry, ImageCache};
 use super::ignore_file::{DOCKERIGNORE, is_env_file};
 use super::{TRANSFER_TIMEOUT, credentials, upload};
 use crate::out;
@@ -24,16 +25,15 @@ use crate::progress::while_pulling;
 /// As skopeo and Podman write them.
 const LOCAL_PREFIXES: [&str; 3] = ["oci:", "oci-archive:", "docker-archive:"];
 const ARCHIVE_SUFFIXES: [&str; 3] = [".tar", ".tar.gz", ".tgz"];
+const KEEPING: &str = "keep the image for further runs";
 
 /// An image that is ready to be sent.
 #[derive(Debug)]
 pub(crate) enum ReadyImage {
     /// With one for each architecture, or one for all.
-    Local {
-        parts: Vec<(String, LocalImage)>,
-        _build_outputs: Vec<TempDir>,
-    },
-    InRegistry(ImageName),
+    Local { parts: Vec<(String, LocalImage)>, _build_outputs: Vec<TempDir> },
+    /// With the entry of a cache that gets a copy after the pull.
+    InRegistry(ImageName, Option<CacheEntry>),
 }
 
 /// The architecture of the node that answers.
@@ -53,10 +53,27 @@ pub(crate) fn architecture(status: &StatusJson) -> anyhow::Result<&str> {
 impl ReadyImage {
     /// An image in a registry or on this host. A relative path starts at `directory`.
     pub(crate) async fn named(client: &Client, name: &str, directory: &Path) -> anyhow::Result<Self> {
-        let mut architectures = vec![architecture(&client.status().await?)?.to_owned()];
+        Self::named_or_cached(client, name, directory, None).await
+    }
+
+    /// As [`Self::named`]. An image of a registry is pulled only if the cache lacks it.
+    pub(crate) async fn named_or_cached(
+        client: &Client,
+        name: &str,
+        directory: &Path,
+        cache: Option<&ImageCache>,
+    ) -> anyhow::Result<Self> {
+        let usual = architecture(&client.status().await?)?.to_owned();
         let Some((path, tag)) = local_place(name.trim(), directory) else {
-            return Ok(Self::InRegistry(name.parse()?));
+            let name: ImageName = name.parse()?;
+            let entry = cache.map(|cache| cache.entry(&name)).transpose()?;
+            return Ok(match cached(entry.as_ref(), &usual).await? {
+                Some(image) => Self::Local { parts: vec![(usual, image)], _build_outputs: Vec::new() },
+                None => Self::InRegistry(name, entry),
+            });
         };
+
+        let mut architectures = vec![usual];
         for name in client.nodes().await?.into_iter().filter_map(|node| node.build.architecture) {
             if !architectures.contains(&name) {
                 architectures.push(name);
@@ -69,17 +86,32 @@ impl ReadyImage {
         Ok(Self::Local { parts, _build_outputs: Vec::new() })
     }
 
-    pub(crate) async fn build(build: &Build, architectures: BTreeSet<String>) -> anyhow::Result<Self> {
+    pub(crate) async fn build(
+        build: &Build,
+        architectures: BTreeSet<String>,
+        cache: Option<&ImageCache>,
+    ) -> anyhow::Result<Self> {
         let mut parts = Vec::new();
         let mut outputs = Vec::new();
         for architecture in architectures {
+            let entry = cache.map(|cache| cache.entry(&(build, &architecture))).transpose()?;
+            if let Some(image) = cached(entry.as_ref(), &architecture).await? {
+                parts.push((architecture, image));
+                continue;
+            }
+
             let output = tempfile::Builder::new()
                 .prefix("skein-build-")
                 .tempdir()
                 .context("make a temporary directory")?;
             let archive = build.run(output.path(), &architecture).await?;
-            let read =
-                move || LocalImage::read(&archive, None, &architecture).map(|image| (architecture, image));
+            let read = move || {
+                let image = LocalImage::read(&archive, None, &architecture)?;
+                if let Some(entry) = entry {
+                    entry.write(&image).context(KEEPING)?;
+                }
+                anyhow::Ok((architecture, image))
+            };
             parts.push(spawn_blocking(read).await??);
             outputs.push(output);
         }
@@ -127,7 +159,7 @@ impl ReadyImage {
                 let tag = tag.map(|tag| format!(":{tag}")).unwrap_or_default();
                 Ok(format!("{CLUSTER_REGISTRY}/{app}{tag}@{digest}"))
             }
-            Self::InRegistry(name) => {
+            Self::InRegistry(name, entry) => {
                 let registry = name.registry.as_ref().map(|host| format!("{host}/")).unwrap_or_default();
                 let tag = name.tag.as_ref().map(|tag| format!(":{tag}")).unwrap_or_default();
                 let written = format!("{registry}{}{tag}", name.repository);
@@ -145,10 +177,19 @@ impl ReadyImage {
                 }
                 let digest = image.digest;
                 out::note(&format!("{written} is {digest}"));
+                if let Some(entry) = entry {
+                    entry.download(&client, app, digest).await.context(KEEPING)?;
+                }
                 Ok(format!("{written}@{digest}"))
             }
         }
     }
+}
+
+async fn cached(entry: Option<&CacheEntry>, architecture: &str) -> anyhow::Result<Option<LocalImage>> {
+    let Some(entry) = entry.cloned() else { return Ok(None) };
+    let architecture = architecture.to_owned();
+    spawn_blocking(move || entry.read(&architecture)).await?.context("read the image of an earlier run")
 }
 
 /// The path and the tag of an image on this host.

@@ -3,28 +3,30 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context as _, bail, ensure};
+use anyhow::Context as _;
+use fly_toml::Addresses;
 use serde::{Deserialize, Serialize};
-use skein_api_types::ClusterJson;
+use skein_chaos::AppSpec;
 use skein_model::{AppName, RegionCode};
-use skein_testbed::{ClusterDir, NodeSpec};
+use skein_testbed::NodeSpec;
 
-use super::args::ClusterArgs;
-use super::demo;
-use crate::deploy::Deploy;
-use crate::{config, secrets};
+use super::namespaces;
+use crate::config;
 
 /// An app of the user. It has no `Debug` output, because it contains secrets.
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) struct App {
     pub(crate) name: AppName,
     pub(crate) config: PathBuf,
-    /// Whether it has a service on port 80.
+    /// Whether it has a public service on port 80.
     pub(crate) serves_http: bool,
     /// The names of its process groups.
     pub(crate) groups: Vec<String>,
     pub(super) primary: Option<RegionCode>,
     pub(crate) secrets: BTreeMap<String, String>,
+    pub(crate) needs_namespaces: bool,
+    /// Its `[[app]]`, if a scenario has brought it.
+    pub(crate) description: Option<AppSpec>,
 }
 
 impl App {
@@ -32,17 +34,43 @@ impl App {
     pub(crate) fn read(path: &Path) -> anyhow::Result<Self> {
         let file = config::load_valid(path)?;
         let groups = file.groups().into_iter().map(str::to_owned).collect();
+        let needs_namespaces = namespaces::are_needed_by(&file);
         let name = file
             .app
             .with_context(|| format!("{} names no app; write app = \"…\" at its top", path.display()))?;
         let mut ports = file.services.iter().flat_map(|service| &service.ports);
+        let has_port_80 = file.http_service.is_some() || ports.any(|port| port.port == Some(80));
         Ok(Self {
             name: name.parse()?,
             config: path.to_owned(),
-            serves_http: file.http_service.is_some() || ports.any(|port| port.port == Some(80)),
+            serves_http: has_port_80 && file.skein.addresses != Some(Addresses::Private),
             groups,
             primary: file.primary_region.as_deref().map(str::parse).transpose()?,
             secrets: BTreeMap::new(),
+            needs_namespaces,
+            description: None,
+        })
+    }
+
+    /// An app of the scenario in the file `scenario`.
+    pub(super) fn described(description: AppSpec, scenario: &Path) -> anyhow::Result<Self> {
+        let name = description.name.clone();
+        let serves_http = description.takes_requests();
+        Ok(match &description.file {
+            Some(file) => {
+                let app = Self::read(&file.path)?;
+                Self { name, serves_http, description: Some(description), ..app }
+            }
+            None => Self {
+                name,
+                config: scenario.to_owned(),
+                serves_http,
+                groups: Vec::new(),
+                primary: None,
+                secrets: BTreeMap::new(),
+                needs_namespaces: false,
+                description: Some(description),
+            },
         })
     }
 
@@ -54,75 +82,4 @@ impl App {
             self.config.display()
         ))
     }
-}
-
-/// Reads and checks the files, before anything is started.
-pub(crate) fn read(
-    configs: &[PathBuf],
-    secret_files: &[String],
-    command: &[String],
-) -> anyhow::Result<Vec<App>> {
-    ensure!(
-        command.is_empty() || configs.len() == 1,
-        "the words after -- are the command of one app; give each of several apps its command in [processes]"
-    );
-    let mut apps: Vec<App> = Vec::new();
-    for path in configs {
-        let app = App::read(path)?;
-        let name = &app.name;
-        if let Some(other) = apps.iter().find(|other| other.name == *name) {
-            bail!(
-                "{} and {} are both the app {name}; give one of them another name",
-                other.config.display(),
-                path.display()
-            );
-        }
-        apps.push(app);
-    }
-    for option in secret_files {
-        let named = option.split_once('=').filter(|_| !Path::new(option).exists());
-        let (app, file) = named.map_or((None, option.as_str()), |(app, file)| (Some(app), file));
-        let is_meant = |known: &App| app.is_none_or(|app| known.name.as_str() == app);
-        ensure!(
-            apps.iter().any(is_meant),
-            "--secrets: no file of -c has the app {}",
-            app.unwrap_or_default()
-        );
-        let values =
-            secrets::read_file(file.as_ref()).with_context(|| format!("read the secrets in {file}"))?;
-        apps.iter_mut()
-            .filter(|known| is_meant(known))
-            .for_each(|known| known.secrets.extend(values.clone()));
-    }
-    Ok(apps)
-}
-
-/// Deploys the apps one after the other, or else the sample app if it is wanted. Returns the first one.
-pub(super) async fn deploy(
-    (cluster, dir): (&ClusterJson, &ClusterDir),
-    apps: &[App],
-    args: &ClusterArgs,
-    command: &[String],
-) -> anyhow::Result<Option<AppName>> {
-    if apps.is_empty() && !args.no_demo {
-        return demo::deploy(cluster, demo::on_each_node(demo::write(cluster, dir)?)?).await.map(Some);
-    }
-    for App { name, config, secrets, .. } in apps {
-        let config = std::path::absolute(config).context("find the configuration")?;
-        let directory = config.parent().filter(|_| apps.len() > 1).map(Path::to_owned);
-        let flycast = args.flycast;
-        let command = command.to_vec();
-        let secrets = secrets.clone();
-        let deployed = demo::deploy(
-            cluster,
-            Deploy { flycast, command, directory, secrets, ..demo::on_each_node(config)? },
-        )
-        .await;
-        if apps.len() > 1 {
-            deployed.with_context(|| format!("deploy {name}"))?
-        } else {
-            deployed?
-        };
-    }
-    Ok(apps.first().map(|app| app.name.clone()))
 }

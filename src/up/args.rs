@@ -5,8 +5,9 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, ensure};
-use clap::{Args, ValueEnum};
+use clap::{ArgGroup, Args, ValueEnum};
 use serde::{Deserialize, Serialize};
+use skein_chaos::ClusterSpec;
 use skein_images::{DOCKER_HUB, Mirrors};
 use skein_model::isolation::{self, IsolationChoice};
 use skein_model::region::{RegionCode, Regions};
@@ -17,8 +18,11 @@ use skein_testbed::{AcmeOptions, ClusterName, LaunchOptions, NodeSpec, StoppedTe
 use crate::local_authority;
 
 #[derive(Debug, Clone, PartialEq, Default, Args, Serialize, Deserialize)]
+#[command(group = ArgGroup::new("project").args(["scenario", "config"]).multiple(true))]
 pub(crate) struct ClusterArgs {
-    /// Nodes by region, for example iad:2,lhr,nrt [default: the app's primary region and two far from it; iad,lhr,nrt]
+    /// A scenario, such as the one of `skein launch`, whose apps and regions the cluster gets
+    pub(super) scenario: Option<PathBuf>,
+    /// Nodes by region, for example iad:2,lhr,nrt [default: those of the scenario, or the app's primary region and two far from it; iad,lhr,nrt]
     #[arg(long, value_name = "LIST", conflicts_with = "nodes")]
     pub(super) regions: Option<String>,
     /// The number of nodes, distributed over the regions
@@ -69,19 +73,19 @@ pub(crate) struct ClusterArgs {
     /// Starts the cluster without the sample app
     #[arg(long)]
     pub(super) no_demo: bool,
-    /// Deploys this app instead of the sample app, one Machine per node. May be repeated: each app is then deployed
-    /// from the directory of its file, in this order
+    /// Deploys this app instead of the sample app, one Machine per node, or the apps of this scenario in its regions.
+    /// May be repeated: each app is then deployed from the directory of its file, in this order
     #[arg(short, long, value_name = "FILE")]
     pub(super) config: Vec<PathBuf>,
     /// Sets the secrets of this file, with lines NAME=VALUE, before the first deploy: for all apps, or for one; may be repeated
-    #[arg(long, value_name = "[APP=]FILE", requires = "config")]
+    #[arg(long, value_name = "[APP=]FILE", requires = "project")]
     pub(super) secrets: Vec<String>,
     /// Gives the app a private address (Flycast) instead of public ones
-    #[arg(long, requires = "config")]
+    #[arg(long, requires = "project")]
     pub(super) flycast: bool,
 }
 
-fn mirror(text: &str) -> Result<(String, String), String> {
+pub(crate) fn mirror(text: &str) -> Result<(String, String), String> {
     let (registry, url) =
         text.split_once('=').filter(|(name, _)| !name.contains('/')).unwrap_or((DOCKER_HUB, text));
     let mirror = (registry.to_owned(), url.to_owned());
@@ -119,6 +123,29 @@ fn ratio(text: &str) -> Result<f64, String> {
 }
 
 impl ClusterArgs {
+    /// The files that describe the apps.
+    pub(super) fn files(&self) -> Vec<PathBuf> {
+        self.scenario.iter().chain(&self.config).cloned().collect()
+    }
+
+    /// Takes from the `cluster` of a scenario what no option says.
+    pub(super) fn with_defaults(mut self, cluster: &ClusterSpec) -> Self {
+        if self.regions.is_none() && self.nodes.is_none() {
+            let by_region = cluster.nodes.chunk_by(|one, other| one.region == other.region);
+            let counts = by_region.map(|nodes| format!("{}:{}", nodes[0].region, nodes.len()));
+            self.regions = Some(Vec::from_iter(counts).join(","));
+        }
+        if !cluster.real_latency {
+            self.latency.get_or_insert(Latency::None);
+        }
+        self.isolation = self.isolation.or(match cluster.isolation.as_str() {
+            "netns" => Some(Isolation::Netns),
+            "portable" => Some(Isolation::Portable),
+            _ => None,
+        });
+        self
+    }
+
     /// The nodes of the testbed. Those of a stopped one can't be changed.
     pub(super) fn nodes(
         &self,

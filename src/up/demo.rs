@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Context as _, bail};
 use skein_api_client::Client;
 use skein_api_types::{ClusterJson, SeenMachineJson};
-use skein_model::machine::MachineState;
+use skein_model::machine::{MachineJson, MachineState, RestartPolicy};
 use skein_model::{AppName, RegionCode};
 use skein_testbed::ClusterDir;
 use tokio::time::Instant;
@@ -62,7 +62,8 @@ pub(super) fn on_each_node(config: PathBuf) -> anyhow::Result<Deploy> {
 /// Deploys an app. Returns when every node can route requests to each Machine.
 pub(super) async fn deploy(cluster: &ClusterJson, deploy: Deploy) -> anyhow::Result<AppName> {
     let Deployed { app, machines, .. } = deploy::deploy(&testbed_client(cluster)?, deploy).await?;
-    let started = machines.iter().filter(|machine| machine.state == MachineState::Started).count();
+    let is_awaited = |machine: &&MachineJson| machine.state == MachineState::Started && !runs_once(machine);
+    let started = machines.iter().filter(is_awaited).count();
     let missing = |views: &[SeenMachineJson]| {
         let ready = views.iter().filter(|view| view.app.as_ref() == Some(&app) && routable(view)).count();
         (ready < started).then(|| format!("{ready} of {started} are started, healthy and known there"))
@@ -108,6 +109,11 @@ async fn wait_at_each_node(
         }
     }
     None
+}
+
+/// Whether the Machine may end at any time, as that of a migration does.
+fn runs_once(MachineJson { config, .. }: &MachineJson) -> bool {
+    config.restart.policy == Some(RestartPolicy::No) && config.services.is_empty() && config.checks.is_empty()
 }
 
 fn routable(machine: &SeenMachineJson) -> bool {

@@ -1,5 +1,6 @@
 //! A testbed inside the process of another command. The testbed ends with that process, even if the process is killed.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use anyhow::Context as _;
@@ -42,6 +43,8 @@ pub(crate) struct EmbeddedOptions {
     pub(crate) upgrade_from: Option<PathBuf>,
     /// The collectors besides the testbed's own.
     pub(crate) otlp: Vec<String>,
+    /// The URLs that are asked instead of registries, by the names of the registries.
+    pub(crate) registry_mirrors: BTreeMap<String, String>,
     pub(crate) progress: Progress,
 }
 
@@ -54,8 +57,17 @@ pub(crate) fn prepare_process() -> anyhow::Result<()> {
 impl EmbeddedCluster {
     /// Launches a testbed without apps. Returns when every node sees all nodes.
     pub(crate) async fn launch(home: &Home, options: EmbeddedOptions) -> anyhow::Result<Self> {
-        let EmbeddedOptions { name, nodes, latency, holds_latency, isolation, upgrade_from, otlp, progress } =
-            options;
+        let EmbeddedOptions {
+            name,
+            nodes,
+            latency,
+            holds_latency,
+            isolation,
+            upgrade_from,
+            otlp,
+            registry_mirrors,
+            progress,
+        } = options;
         let chosen = choose(isolation, OWN_PROGRAM.as_ref()).await;
         let isolation = chosen.map_err(|error| anyhow::anyhow!("{error}; {}", error.remedy()))?.isolation;
         for number in 1..=MAX_CLUSTERS {
@@ -76,7 +88,7 @@ impl EmbeddedCluster {
                 otlp: otlp.clone(),
                 access_log: false,
                 acme: AcmeOptions { resolvers: vec![NO_RESOLVER.into()], ..AcmeOptions::default() },
-                registry_mirrors: Default::default(),
+                registry_mirrors: registry_mirrors.clone(),
                 egress_addresses: Vec::new(),
                 log: None,
                 holds_latency,

@@ -98,6 +98,7 @@ impl Reporter {
 pub(super) fn next_steps(name: &ClusterName, options: &ClusterArgs, command: &[String]) -> String {
     let program = program();
     let mut words = vec!["up".to_owned(), "--name".to_owned(), name.to_string()];
+    words.extend(options.scenario.iter().map(|file| file.display().to_string()));
     words.extend(options.config.iter().flat_map(|file| ["-c".to_owned(), file.display().to_string()]));
     words.extend(options.secrets.iter().flat_map(|file| ["--secrets".to_owned(), file.clone()]));
     words.extend(options.flycast.then(|| "--flycast".to_owned()));

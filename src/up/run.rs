@@ -20,9 +20,9 @@ use skein_model::AppName;
 use skein_testbed::{ClusterDir, ClusterName, Home};
 use tokio::process::Command;
 
-use super::apps;
 use super::args::ClusterArgs;
 use super::daemon::{Daemon, Order, Started};
+use super::project::Project;
 use crate::ctx::{Ctx, RUN_PREFIX, testbed_client};
 use crate::signals::{End, Signals};
 use crate::{out, snapshot};
@@ -66,7 +66,7 @@ pub(crate) async fn run_command(args: RunArgs, ctx: &Ctx) -> anyhow::Result<Exit
 
 async fn start_and_run(args: RunArgs, dir: &ClusterDir, signals: &mut Signals) -> anyhow::Result<u8> {
     let RunArgs { options, snapshot, command } = args;
-    apps::read(&options.config, &options.secrets, &[])?;
+    Project::read(&options.files(), &options.secrets, &[])?;
     let order = Order { options, command: Vec::new(), ends_with_parent: true };
     let code = match Daemon::start(&order, dir, signals).await? {
         Started::Interrupted(end) => return Ok(end.code()),

@@ -38,6 +38,27 @@ fn default_is_three_regions() {
 }
 
 #[test]
+fn scenario_gives_the_apps_and_the_nodes_unless_an_option_names_others() {
+    let directory = tempfile::tempdir().unwrap();
+    write(&directory, "db.toml", "app = 'db'\nhttp_service.internal_port = 80\nskein.addresses = 'private'");
+    write(&directory, "web.toml", "app = 'web'\nhttp_service.internal_port = 80");
+    let apps = "app = [{ config = 'db.toml' }, { config = 'web.toml' }]";
+    let scenario =
+        write(&directory, "a.toml", &format!("title = 'A'\ncluster.regions = ['fra:2', 'syd']\n{apps}"));
+    let nodes = |plan: Plan| Vec::from_iter(plan.nodes.iter().map(|node| node.name.to_string()));
+
+    let named = plan(&[&scenario]).unwrap();
+
+    assert_eq!(Vec::from_iter(named.apps.iter().map(|app| app.name.as_str())), ["db", "web"]);
+    assert_eq!(named.front_app.as_ref().unwrap().as_str(), "web");
+    assert!(named.needs_namespaces.as_ref().unwrap().ends_with("db.toml"));
+    assert_eq!(nodes(named), ["fra-1", "fra-2", "syd-1"]);
+    assert_eq!(nodes(plan(&["-c", &scenario, "--regions", "iad"]).unwrap()), ["iad-1"]);
+    let empty = write(&directory, "b.toml", "title = 'B'");
+    assert!(plan(&[&empty]).err().unwrap().to_string().contains("describes no app"));
+}
+
+#[test]
 fn invalid_arguments_are_refused_with_the_next_step() {
     let error = |line: &[&str]| format!("{:#}", plan(line).err().unwrap());
     let directory = tempfile::tempdir().unwrap();

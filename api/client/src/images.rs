@@ -1,9 +1,11 @@
-//! The calls for images: those of the OCI distribution API that a push needs, and Skein's own.
+//! The calls for images: those of the OCI distribution API that a push and a download need, and Skein's own.
 
 use std::fmt::Display;
 
+use bytes::Bytes;
 use http::Method;
 use http::header::LOCATION;
+use hyper::body::Incoming;
 use serde::de::Error as _;
 use skein_api_types::images::{ImageJson, PullImage, PulledImage};
 use skein_model::AppName;
@@ -11,6 +13,7 @@ use skein_model::image::{Digest, PullProgress};
 
 use crate::call::Call;
 use crate::client::Client;
+use crate::error::CallError;
 use crate::path;
 
 impl Client {
@@ -35,6 +38,16 @@ impl Client {
     /// Fails with 404 unless the app's organization has the blob.
     pub fn find_blob(&self, app: &AppName, digest: Digest) -> Call<()> {
         self.send(Method::HEAD, &path!("/v2/{}/blobs/{}", app, digest), b"").done()
+    }
+
+    pub fn manifest(&self, app: &AppName, image: Digest) -> Call<Bytes> {
+        let exchange = self.send(Method::GET, &path!("/v2/{}/manifests/{}", app, image), b"");
+        exchange.read(|response| Ok(response.body().clone()))
+    }
+
+    /// Returns the content of a blob, which is read as it arrives.
+    pub async fn blob(&self, app: &AppName, digest: Digest) -> Result<Incoming, CallError> {
+        self.open(&path!("/v2/{}/blobs/{}", app, digest)).await
     }
 
     /// Returns the path of the upload.

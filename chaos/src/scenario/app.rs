@@ -68,6 +68,10 @@ fn deploy_options(fields: &mut Table<'_, '_>, surroundings: &Surroundings<'_>) -
         env: fields.optional("env", value::texts).unwrap_or_default(),
         external: fields.optional("external", value::sentence),
         flycast: fields.optional("flycast", value::boolean).unwrap_or_default(),
+        directory: fields.optional("directory", |value| {
+            let path = value::sentence(value)?;
+            surroundings.files().and_then(|files| files.directory(&path)).map_err(|error| error.to_string())
+        }),
     };
     if options.external.is_some() && !options.command.is_empty() {
         fields.error("command", "has no effect: an external server runs already");

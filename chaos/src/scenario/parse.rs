@@ -60,7 +60,7 @@ fn read(fields: &mut Table<'_, '_>, surroundings: &Surroundings<'_>) -> Option<S
     // The reader of the file has used it already.
     fields.optional("directory", |value| {
         value::text(value)?;
-        surroundings.files().and_then(|files| files.check_directory()).map_err(|error| error.to_string())
+        surroundings.files().and_then(|files| files.directory("")).map_err(|error| error.to_string())
     });
     let cluster = fields.table("cluster", cluster);
     let cluster = cluster.unwrap_or_else(|| ClusterSpec {

@@ -43,6 +43,15 @@ impl Scenario {
         self
     }
 
+    /// Lets the loads that ask `app` for `/` ask for `path` instead.
+    #[must_use]
+    pub fn with_path(mut self, app: &AppName, path: &str) -> Self {
+        for load in self.loads.iter_mut().filter(|load| load.app == *app && load.path == "/") {
+            path.clone_into(&mut load.path);
+        }
+        self
+    }
+
     /// Replaces the first name of each pair by the second, all at once.
     fn replace(&mut self, pairs: &[(&str, &str)]) {
         let in_argument = |word: &str| pairs.iter().find_map(|(old, new)| replace_in_word(word, old, new));

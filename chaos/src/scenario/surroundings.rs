@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use serde::{Deserialize, Serialize};
 use skein_model::AppName;
 
 /// The default is that of a built-in scenario, which callers of the API can run. It has no access to this host.
@@ -16,8 +17,8 @@ pub struct Surroundings<'a> {
 
 /// Reads the files that a scenario names, relative to its own.
 pub trait ProjectFiles {
-    /// Checks that the directory exists at which paths begin.
-    fn check_directory(&self) -> Result<(), FileError>;
+    /// Finds a directory. The empty path is the one at which paths begin.
+    fn directory(&self, path: &str) -> Result<PathBuf, FileError>;
     /// Checks a `fly.toml`.
     fn app(&self, path: &str) -> Result<AppFile, FileError>;
     /// Checks a file with secrets.
@@ -27,7 +28,7 @@ pub trait ProjectFiles {
 }
 
 /// A valid `fly.toml`.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AppFile {
     pub path: PathBuf,
     pub name: AppName,
@@ -35,6 +36,8 @@ pub struct AppFile {
     pub serves_http: bool,
     /// The names of its process groups.
     pub groups: Vec<String>,
+    /// Whether it can't work with the isolation `portable`.
+    pub needs_namespaces: bool,
 }
 
 #[derive(Debug, thiserror::Error)]

@@ -1,7 +1,7 @@
 //! A scenario and its parts.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -105,7 +105,7 @@ pub struct ClusterSpec {
 }
 
 /// An app that is deployed before the load begins.
-#[derive(Debug, Clone, PartialEq)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct AppSpec {
     pub name: AppName,
     /// The regions with Machines. Empty means one Machine for each node.
@@ -119,14 +119,14 @@ pub struct AppSpec {
     pub config: String,
     /// Whether it is the sample app, which can keep the ids of the writes that it executes.
     pub is_sample: bool,
-    /// The file that takes the place of `config`. The app runs in its directory.
+    /// The file that takes the place of `config`.
     pub file: Option<AppFile>,
     pub options: DeployOptions,
     pub stands_for: Option<StandIn>,
 }
 
 /// What `skein deploy` and `skein secrets` get for an app.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct DeployOptions {
     /// Files with lines `NAME=VALUE`.
     pub secrets: Vec<PathBuf>,
@@ -134,10 +134,12 @@ pub struct DeployOptions {
     pub env: BTreeMap<String, String>,
     pub external: Option<String>,
     pub flycast: bool,
+    /// The app's directory, if it is not that of its file.
+    pub directory: Option<PathBuf>,
 }
 
 /// What takes the place of a described app if the user brings a project.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum StandIn {
     App,
     Dependency,
@@ -149,6 +151,24 @@ impl AppSpec {
         self.stands_for != Some(StandIn::Dependency)
             && !self.options.flycast
             && self.file.as_ref().is_none_or(|file| file.serves_http)
+    }
+
+    /// The directory from which it is deployed; `None` for the current one.
+    pub fn directory(&self) -> Option<&Path> {
+        self.options.directory.as_deref().or_else(|| self.file.as_ref()?.path.parent())
+    }
+
+    /// The same app on another cluster: in those of its regions that the cluster has, or else in the first one.
+    #[must_use]
+    pub fn within(mut self, regions: &[RegionCode]) -> Self {
+        if self.regions.is_empty() {
+            return self;
+        }
+        self.regions.retain(|region| regions.contains(region));
+        if self.regions.is_empty() {
+            self.regions.extend(regions.first());
+        }
+        self
     }
 
     /// The same app, which keeps the ids of writes.

@@ -14,8 +14,8 @@ pub(super) struct ProjectArgs {
     /// The app that takes the place of the sample app: one of the running cluster, or of --config [default: the first of --config that serves HTTP]
     #[arg(short, long)]
     pub(super) app: Option<AppName>,
-    /// Deploys this app, one Machine per node. May be repeated: each app is then deployed from the directory of its
-    /// file, in this order
+    /// Deploys this app, one Machine per node, or the apps of this scenario. May be repeated: each app is then
+    /// deployed from the directory of its file, in this order
     #[arg(short, long, value_name = "FILE")]
     pub(super) config: Vec<PathBuf>,
     /// Sets the secrets of this file, with lines NAME=VALUE, before the first deploy: for all apps of --config, or for one; may be repeated
@@ -24,6 +24,12 @@ pub(super) struct ProjectArgs {
     /// What the scenarios `dependency-…` break: an app, or `outside`; may be repeated [default: all other apps, or else outside]
     #[arg(long, value_name = "APP")]
     pub(super) dependency: Vec<AppName>,
+    /// What loads ask of the tested app instead of /, such as /up [default: the path of the first load in the scenario of --config]
+    #[arg(long, value_parser = path)]
+    pub(super) path: Option<String>,
+    /// Pulls the images of a registry from this URL instead; may be repeated [default registry: docker.io]
+    #[arg(long, value_name = "[REGISTRY=]URL", value_parser = crate::up::mirror)]
+    pub(super) registry_mirror: Vec<(String, String)>,
     /// Starts the nodes with this earlier version of Skein; a node that is restarted runs the current one
     #[arg(long, value_name = "BINARY")]
     pub(super) upgrade_from: Option<PathBuf>,
@@ -33,6 +39,11 @@ pub(super) struct ProjectArgs {
     /// The command that the app's Machines run
     #[arg(last = true, requires = "config")]
     pub(super) command: Vec<String>,
+}
+
+fn path(text: &str) -> Result<String, &'static str> {
+    let is_valid = text.starts_with('/') && text.parse::<http::uri::PathAndQuery>().is_ok();
+    if is_valid { Ok(text.to_owned()) } else { Err("write a path such as /up or /cart?id=1") }
 }
 
 impl ProjectArgs {
@@ -57,6 +68,10 @@ impl ProjectArgs {
             self.otlp.is_empty(),
             "--otlp needs a cluster of its own; a running cluster sends to the collectors of its `skein up --otlp`"
         );
+        ensure!(
+            self.registry_mirror.is_empty(),
+            "--registry-mirror needs a cluster of its own; a running cluster has the mirrors of its `skein up`"
+        );
         Ok(())
     }
 
@@ -67,6 +82,10 @@ impl ProjectArgs {
         words.extend(self.config.iter().map(|path| format!("--config {}", path_word(path))));
         words.extend(self.secrets.iter().map(|file| format!("--secrets {}", shell_word(file))));
         words.extend(self.dependency.iter().map(|app| format!("--dependency {app}")));
+        words.extend(self.path.iter().map(|path| format!("--path {}", shell_word(path))));
+        for (registry, url) in &self.registry_mirror {
+            words.push(format!("--registry-mirror {}", shell_word(&format!("{registry}={url}"))));
+        }
         words.extend(self.upgrade_from.iter().map(|path| format!("--upgrade-from {}", path_word(path))));
         if !self.command.is_empty() {
             words.push("--".into());

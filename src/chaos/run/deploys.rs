@@ -1,70 +1,13 @@
-//! The deploys of a scenario's apps: before the load, and again in its steps.
+//! The deploys in a scenario's steps, and the place of the sample app's writes.
 
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
 use anyhow::Context as _;
 use skein_api_types::ClusterJson;
-use skein_chaos::{AppSpec, DeployOptions, Load, Scenario, WritesPlace, option};
-use skein_testbed::ClusterDir;
+use skein_chaos::{Load, Scenario, WritesPlace, option};
 
-use crate::ctx::testbed_client;
-use crate::deploy::{Deploy, Placement};
-use crate::up::apps::App;
-use crate::{apps, secrets};
-
-/// The organization of the apps of scenarios.
-const ORG: &str = "personal";
-
-/// Prepares the deploy of an app that the scenario describes. A `fly.toml` that it has as text is written to the
-/// cluster's directory.
-pub(super) fn of_described(app: &AppSpec, scenario: &Scenario, dir: &ClusterDir) -> anyhow::Result<Deploy> {
-    let (config, directory) = match &app.file {
-        Some(file) => (file.path.clone(), file.path.parent().map(Path::to_owned)),
-        None => {
-            let path = dir.scratch_file(&format!("{}.toml", app.name));
-            std::fs::write(&path, &app.config).with_context(|| format!("write {}", path.display()))?;
-            (path, None)
-        }
-    };
-    let placement = if app.regions.is_empty() && app.machines == 1 {
-        Placement::EachNode
-    } else {
-        let regions = if app.regions.is_empty() { scenario.regions() } else { app.regions.clone() };
-        let regions =
-            regions.iter().flat_map(|region| std::iter::repeat_n(region.to_string(), app.machines as usize));
-        Placement::Regions(regions.collect())
-    };
-    let DeployOptions { secrets, command, env, external, flycast } = app.options.clone();
-    let mut deploy = Deploy {
-        app: Some(app.name.clone()),
-        directory,
-        command,
-        external,
-        flycast,
-        env: env.into_iter().collect(),
-        ..Deploy::new(config, ORG.parse()?, placement)
-    };
-    for file in secrets {
-        deploy.secrets.extend(secrets::read_file(&file).with_context(|| format!("read {}", file.display()))?);
-    }
-    Ok(deploy)
-}
-
-/// Prepares the deploys of `--config`. As with `skein up`, a single app runs in the current directory.
-pub(super) fn of_command_line(apps: &[App], command: &[String]) -> anyhow::Result<Vec<Deploy>> {
-    let deploy = |app: &App| {
-        let config = std::path::absolute(&app.config).context("find the configuration")?;
-        Ok(Deploy {
-            app: Some(app.name.clone()),
-            directory: if apps.len() > 1 { config.parent().map(Path::to_owned) } else { None },
-            command: command.to_vec(),
-            secrets: app.secrets.clone(),
-            ..Deploy::new(config, ORG.parse()?, Placement::EachNode)
-        })
-    };
-    apps.iter().map(deploy).collect()
-}
+use crate::deploy::Deploy;
 
 /// Completes the command line of a step. `deploy APP` repeats one of the `first` deploys, and `deploy -c FILE` with a
 /// file beside the scenario runs in the directory of that file.
@@ -97,6 +40,8 @@ pub(super) fn complete(words: &[String], first: &[Deploy]) -> Vec<String> {
     complete.extend(option(options, ["-a", "--app"]).is_none().then(|| format!("--app={app}")));
     complete.extend(deploy.external.iter().map(|address| format!("--external={address}")));
     complete.extend(deploy.env.iter().map(|(name, value)| format!("--env={name}={value}")));
+    complete
+        .extend(deploy.image_cache.iter().map(|cache| format!("--image-cache={}", text(&cache.directory))));
     complete.extend_from_slice(options);
     if options.iter().all(|word| word != "--") {
         complete.push("--".to_owned());
@@ -138,19 +83,4 @@ impl Drop for WritesDirectory {
             let _removed = std::fs::remove_dir_all(directory);
         }
     }
-}
-
-/// Creates the apps that have a private network of their own. A deploy would create them in the default network.
-pub(super) async fn create_apps_with_networks(
-    scenario: &Scenario,
-    cluster: &ClusterJson,
-) -> anyhow::Result<()> {
-    let client = testbed_client(cluster)?;
-    for app in &scenario.apps {
-        let Some(network) = &app.network else { continue };
-        let created = apps::create(&client, &app.name, &ORG.parse()?, network).await;
-        created.with_context(|| format!("create the app {}", app.name))?;
-        client.barrier().await?;
-    }
-    Ok(())
 }

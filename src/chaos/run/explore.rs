@@ -17,6 +17,7 @@ use skein_chaos::explore::{
     Summary, Topology,
 };
 use skein_model::AppName;
+use tempfile::TempDir;
 use tokio::time::Instant;
 
 pub(crate) use self::args::ExploreArgs;
@@ -46,6 +47,8 @@ struct Explorer<'a> {
     files: FailingFiles,
     /// From before the first run.
     project_files: ProjectFiles,
+    /// The images that the runs share.
+    _images: TempDir,
     parallelism: Parallelism,
     signals: Signals,
     began: Instant,
@@ -102,11 +105,13 @@ impl<'a> Explorer<'a> {
     async fn new(args: &'a ExploreArgs, ctx: &Ctx, interpreter: Interpreter) -> anyhow::Result<Self> {
         ensure!(args.scenario != "all", "name one scenario");
         ensure!(!args.no_plan || args.random != Some(0), "--no-plan and --random 0 leave nothing to try");
-        let context = RunContext::new(args.project.clone(), ctx.clone(), interpreter).await?;
+        let mut context = RunContext::new(args.project.clone(), ctx.clone(), interpreter).await?;
         let found = find::scenarios(&args.scenario, &context.project)?.remove(0);
         let scenario = &found.scenario;
         let running = context.running.as_ref();
         prepare::check(scenario, &context.project, running, interpreter)?;
+        context.check_namespaces(scenario).await?;
+        context.project.check_use(scenario).with_context(|| format!("{} can't be explored", found.name))?;
 
         if running.is_some() {
             let is_described = |name: &AppName| scenario.apps.iter().any(|app| app.name == *name);
@@ -125,7 +130,9 @@ impl<'a> Explorer<'a> {
         let seed = args.seed.unwrap_or_else(random_seed);
         let kinds = args.faults.clone().unwrap_or_default();
         let other_apps = Vec::from_iter(context.project.apps.iter().map(|app| app.name.clone()));
-        let drawer = Drawer::new(scenario, &other_apps, &kinds, is_portable, seed);
+        let mut with_project = scenario.clone();
+        with_project.apps.extend(context.project.described_apps(scenario));
+        let drawer = Drawer::new(&with_project, &other_apps, &kinds, is_portable, seed);
         ensure!(
             drawer.is_some() || (kinds.has_deploys() && !args.no_plan),
             "--faults: this cluster and these apps allow none of them"
@@ -138,6 +145,7 @@ impl<'a> Explorer<'a> {
             ),
             files: FailingFiles::new(&found, args.output.clone())?,
             project_files: ProjectFiles::read(&context.directories(&found)?, &ctx.state_root()?),
+            _images: context.share_images()?,
             parallelism: Parallelism { jobs: 1, reason: None },
             signals: Signals::new()?,
             began: Instant::now(),

@@ -2,13 +2,11 @@
 
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context as _, anyhow, bail};
-use skein_chaos::{
-    Builtin, MAX_FILE_BYTES, Scenario, Surroundings, builtin, builtins, parse_scenario, parse_scenario_in,
-};
+use anyhow::{anyhow, bail};
+use skein_chaos::{Builtin, Scenario, Surroundings, builtin, builtins, parse_scenario};
 
-use super::project::{Project, ScenarioDirectory};
-use crate::{out, text};
+use super::project::Project;
+use crate::up::scenario_file;
 
 /// A scenario and how it was named.
 #[derive(Debug, Clone)]
@@ -26,7 +24,7 @@ impl Found {
     /// Puts the tested app in the place of the sample app.
     fn with_app(self, project: &Project) -> Self {
         match &project.tested {
-            Some(app) => Self { scenario: self.scenario.with_app(app), ..self },
+            Some(app) => Self { scenario: self.scenario.with_app(app), ..self }.with_path(project),
             None => self,
         }
     }
@@ -35,6 +33,12 @@ impl Found {
     pub(super) fn with_project(self, project: &Project) -> Self {
         let Some(app) = &project.tested else { return self };
         Self { scenario: self.scenario.with_app(app).with_project(app, &project.dependencies), ..self }
+            .with_path(project)
+    }
+
+    fn with_path(self, project: &Project) -> Self {
+        let (Some(app), Some(path)) = (&project.tested, &project.path) else { return self };
+        Self { scenario: self.scenario.with_path(app, path), ..self }
     }
 }
 
@@ -49,7 +53,7 @@ pub(super) fn scenarios(argument: &str, project: &Project) -> anyhow::Result<Vec
     }
     let path = Path::new(argument);
     if path.extension().is_some_and(|extension| extension == "toml") || argument.contains('/') {
-        return Ok(vec![file(path, project)?.with_project(project)]);
+        return Ok(vec![of_text(path, scenario_file::read_text(path)?, project)?.with_project(project)]);
     }
     bail!("{}, and a file is given as ./{argument}.toml", unknown(argument))
 }
@@ -75,34 +79,15 @@ pub(super) fn built_in(builtin: &Builtin) -> anyhow::Result<Found> {
     })
 }
 
-fn file(path: &Path, project: &Project) -> anyhow::Result<Found> {
-    let shown = path.display().to_string();
-    let size = std::fs::metadata(path).with_context(|| format!("read {shown}"))?.len();
-    if size > MAX_FILE_BYTES {
-        bail!("{shown} has {size} bytes; a scenario has {MAX_FILE_BYTES} at most");
-    }
-    let text = text::read_file(path)
-        .with_context(|| format!("read {shown}"))?
-        .with_context(|| format!("{shown} is gone"))?;
-    of_text(path, text, project)
-}
-
 /// Reads a scenario as if it were in the file `path`.
 pub(super) fn of_text(path: &Path, text: String, project: &Project) -> anyhow::Result<Found> {
     let shown = path.display().to_string();
-    // The reader of scenarios reports the mistakes.
-    let table: toml::Table = text.parse().unwrap_or_default();
-    let named = table.get("directory").and_then(toml::Value::as_str).unwrap_or_default();
-    let directory = ScenarioDirectory(std::path::absolute(path)?.with_file_name("").join(named));
     let surroundings = Surroundings {
-        files: Some(&directory),
         apps: Some(project.names.clone()),
         replaces_sample_app: project.tested.is_some(),
+        ..Surroundings::default()
     };
-    let scenario = parse_scenario_in(&text, &surroundings).map_err(|diagnostics| {
-        out::note(fly_toml::render(&shown, &text, &diagnostics).trim_end());
-        anyhow!("{shown} is not a valid scenario; its mistakes are listed above")
-    })?;
+    let (scenario, directory) = scenario_file::parse(path, &text, surroundings)?;
     let name = path.file_stem().map_or_else(|| shown.clone(), |name| name.to_string_lossy().into_owned());
-    Ok(Found { name, argument: shown, scenario, directory: Some(directory.0), text })
+    Ok(Found { name, argument: shown, scenario, directory: Some(directory), text })
 }

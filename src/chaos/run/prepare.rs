@@ -12,7 +12,7 @@ use anyhow::{Context as _, anyhow, bail, ensure};
 use serde::{Deserialize, Serialize};
 use skein_api_types::ClusterJson;
 use skein_chaos::{
-    AppSpec, ChaosError, Command, RunOptions, RunRecord, Runner, SAMPLE_APP, Scenario, Shell, fits,
+    AppSpec, ChaosError, Command, RunOptions, RunRecord, Runner, SAMPLE_APP, Scenario, Shell, StepRole, fits,
 };
 use skein_clock as clock;
 use skein_machine::OWN_PROGRAM;
@@ -20,6 +20,7 @@ use skein_machine::isolation::choose;
 use skein_model::AppName;
 use skein_model::isolation::{Isolation, IsolationChoice};
 use skein_testbed::{ClusterDir, Home, Latency, NodeSpec, Progress};
+use tempfile::TempDir;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -30,9 +31,10 @@ use super::find::Found;
 use super::project::Project;
 use crate::ctx::{Ctx, testbed_client};
 use crate::deploy::{self, Deploy};
+use crate::images::ImageCache;
 use crate::out;
 use crate::text::shell_word;
-use crate::up::{EmbeddedCluster, EmbeddedOptions, environment, prepare_process};
+use crate::up::{EmbeddedCluster, EmbeddedOptions, environment, first_deploys, namespaces, prepare_process};
 
 /// The name of the clusters that scenarios run on.
 const CLUSTER_NAME: &str = "chaos";
@@ -53,6 +55,8 @@ pub(super) struct RunContext {
     pub(super) running: Option<ClusterJson>,
     /// The absolute path of the binary that `--upgrade-from` names.
     upgrade_from: Option<PathBuf>,
+    /// Where several runs share their images.
+    image_cache: Option<ImageCache>,
     /// Whether this is one of the many runs of a search, which save time where that changes no verdict.
     pub(super) is_job: bool,
     home: Home,
@@ -67,6 +71,7 @@ pub(super) struct Settings {
     project: Project,
     running: Option<ClusterJson>,
     upgrade_from: Option<PathBuf>,
+    image_cache: Option<ImageCache>,
 }
 
 /// The absolute path of the binary that `--upgrade-from` names.
@@ -157,7 +162,11 @@ impl RunContext {
         let running = ctx.cluster.is_some().then(|| ctx.testbed()).transpose()?;
         args.check(running.is_some())?;
         let project = Project::read(&args, running.as_ref()).await?;
-        Self::with_settings(Settings { args, project, running, upgrade_from }, ctx, interpreter)
+        Self::with_settings(
+            Settings { args, project, running, upgrade_from, image_cache: None },
+            ctx,
+            interpreter,
+        )
     }
 
     pub(super) fn with_settings(
@@ -165,7 +174,7 @@ impl RunContext {
         ctx: Ctx,
         interpreter: Interpreter,
     ) -> anyhow::Result<Self> {
-        let Settings { args, project, running, upgrade_from } = settings;
+        let Settings { args, project, running, upgrade_from, image_cache } = settings;
         if running.is_none() {
             prepare_process()?;
         }
@@ -174,6 +183,7 @@ impl RunContext {
             project,
             running,
             upgrade_from,
+            image_cache,
             is_job: false,
             home: Home::new(ctx.state_root()?),
             ctx,
@@ -187,6 +197,31 @@ impl RunContext {
             project: self.project.clone(),
             running: self.running.clone(),
             upgrade_from: self.upgrade_from.clone(),
+            image_cache: self.image_cache.clone(),
+        }
+    }
+
+    /// Lets all further runs pull and build each image once. The images are kept until the result is dropped.
+    pub(super) fn share_images(&mut self) -> anyhow::Result<TempDir> {
+        let directory = tempfile::Builder::new()
+            .prefix("skein-images-")
+            .tempdir()
+            .context("make a directory for images")?;
+        self.image_cache = Some(ImageCache { directory: directory.path().to_owned() });
+        Ok(directory)
+    }
+
+    /// Refuses apps that need namespaces, if their cluster would have none.
+    pub(super) async fn check_namespaces(&self, scenario: &Scenario) -> anyhow::Result<()> {
+        let files = scenario.apps.iter().filter_map(|app| app.file.as_ref());
+        let described = files.filter(|file| file.needs_namespaces).map(|file| &file.path);
+        let given = self.project.apps.iter().filter(|app| app.needs_namespaces).map(|app| &app.config);
+        let Some(file) = described.chain(given).next() else { return Ok(()) };
+
+        match &self.running {
+            Some(cluster) if cluster.isolation != "portable" => Ok(()),
+            Some(_) => namespaces::require(file, IsolationChoice::Portable).await,
+            None => namespaces::require(file, isolation(scenario)).await,
         }
     }
 
@@ -198,15 +233,18 @@ impl RunContext {
 
     /// The directories in which the apps and the commands of a scenario run.
     pub(super) fn directories(&self, found: &Found) -> anyhow::Result<Vec<PathBuf>> {
+        let Found { scenario, .. } = found;
         let mut directories = Vec::new();
-        for app in found.scenario.apps.iter().filter(|app| !app.is_sample) {
-            directories.push(match &app.file {
-                Some(file) => file.path.with_file_name(""),
-                None => std::env::current_dir()?,
-            });
+        for app in
+            scenario.apps.iter().chain(&self.project.described_apps(scenario)).filter(|app| !app.is_sample)
+        {
+            directories.push(app.directory().map_or_else(std::env::current_dir, |path| Ok(path.to_owned()))?);
         }
-        for deploy in deploys::of_command_line(&self.project.apps, &self.args.command)? {
-            directories.push(deploy.directory.map_or_else(std::env::current_dir, Ok)?);
+        for app in self.project.apps.iter().filter(|app| app.description.is_none()) {
+            directories.push(match self.project.apps.len() {
+                1 => std::env::current_dir()?,
+                _ => std::path::absolute(&app.config)?.with_file_name(""),
+            });
         }
         if !directories.is_empty() || found.scenario.commands().any(|it| matches!(it, Command::Shell(_))) {
             directories.extend(found.directory.clone());
@@ -228,6 +266,7 @@ impl RunContext {
             isolation: isolation(scenario),
             upgrade_from: self.upgrade_from.clone(),
             otlp: self.args.otlp.clone(),
+            registry_mirrors: self.args.registry_mirror.iter().cloned().collect(),
             // The time line of the run shows the faults of nodes instead.
             progress: Progress::new(|_| {}),
         };
@@ -249,7 +288,6 @@ impl RunContext {
         let dir = self.home.cluster(&cluster.name.parse()?);
         let writes = WritesDirectory::new(scenario, cluster)?;
         let deploys = self.deploys(scenario, &dir, writes.as_ref())?;
-        deploys::create_apps_with_networks(scenario, cluster).await?;
 
         // The messages of a deploy are of interest only for the user's own apps.
         let has_own_apps =
@@ -277,7 +315,7 @@ impl RunContext {
             scenario: found.name.clone(),
             seed,
             repeat: self.repeat(&found.argument, seed),
-            runner: self.runner(cluster, deploys),
+            runner: self.runner(scenario, cluster, deploys),
             shell: self.shell(found, cluster, &dir).await?,
             time_text: clock::rfc3339,
             began_ms: clock::unix_ms(),
@@ -309,15 +347,20 @@ impl RunContext {
         dir: &ClusterDir,
         writes: Option<&WritesDirectory>,
     ) -> anyhow::Result<Vec<Deploy>> {
+        let regions = scenario.regions();
         let mut deploys = Vec::new();
         for app in self.described_apps(scenario) {
             let app = match writes {
                 Some(writes) if app.is_sample => app.with_writes(&writes.place),
                 Some(_) | None => app,
             };
-            deploys.push(deploys::of_described(&app, scenario, dir)?);
+            deploys.push(first_deploys::of_described(&app, &regions, dir)?);
         }
-        deploys.extend(deploys::of_command_line(&self.project.apps, &self.args.command)?);
+        deploys.extend(first_deploys::of_project(&self.project.apps, &self.args.command, &regions, dir)?);
+
+        for deploy in &mut deploys {
+            deploy.image_cache.clone_from(&self.image_cache);
+        }
         Ok(deploys)
     }
 
@@ -331,7 +374,18 @@ impl RunContext {
     }
 
     /// Runs the scenario's commands of `skein` in this process.
-    fn runner(&self, cluster: &ClusterJson, deploys: Vec<Deploy>) -> Runner {
+    fn runner(&self, scenario: &Scenario, cluster: &ClusterJson, mut deploys: Vec<Deploy>) -> Runner {
+        // Such a step may edit the app's files or push an image, which a later deploy must get.
+        if scenario
+            .steps
+            .iter()
+            .any(|step| step.role == StepRole::Step && matches!(step.command, Command::Shell(_)))
+        {
+            for deploy in &mut deploys {
+                deploy.image_cache = None;
+            }
+        }
+
         let ctx = Ctx {
             context: None,
             json: false,

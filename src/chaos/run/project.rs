@@ -1,19 +1,17 @@
 //! The user's apps and files, as the command line or a running cluster brings them to a scenario.
 
 use std::collections::BTreeSet;
-use std::path::PathBuf;
 
-use anyhow::{Context as _, ensure};
+use anyhow::ensure;
 use serde::{Deserialize, Serialize};
 use skein_api_types::ClusterJson;
-use skein_chaos::{AppFile, FileError, OUTSIDE, ProjectFiles, SAMPLE_APP};
+use skein_chaos::{AppSpec, OUTSIDE, SAMPLE_APP, Scenario};
 use skein_model::AppName;
 
 use super::args::ProjectArgs;
-use crate::app_arg::find_config;
 use crate::ctx::testbed_client;
-use crate::secrets;
-use crate::up::apps::{self, App};
+use crate::up;
+use crate::up::apps::App;
 
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub(super) struct Project {
@@ -23,13 +21,16 @@ pub(super) struct Project {
     pub(super) names: Vec<AppName>,
     /// The app that takes the place of the sample app.
     pub(super) tested: Option<AppName>,
+    /// What loads ask of that app instead of `/`.
+    pub(super) path: Option<String>,
     /// What that app uses.
     pub(super) dependencies: Vec<AppName>,
 }
 
 impl Project {
     pub(super) async fn read(args: &ProjectArgs, running: Option<&ClusterJson>) -> anyhow::Result<Self> {
-        let apps = apps::read(&args.config, &args.secrets, &args.command)?;
+        let files = up::project::Project::read(&args.config, &args.secrets, &args.command)?;
+        let apps = &files.apps;
         let mut names: Vec<AppName> = apps.iter().map(|app| app.name.clone()).collect();
         let mut with_machines: BTreeSet<AppName> = names.iter().cloned().collect();
         if let Some(cluster) = running {
@@ -46,49 +47,40 @@ impl Project {
             ensure!(names.contains(app), "{place} no app {app}");
         }
         let first = apps.iter().find(|app| app.serves_http).or(apps.first());
-        let tested = args.app.clone().or(first.map(|app| app.name.clone()));
+        let tested = args.app.clone().or(files.front_app().or(first.map(|app| &app.name)).cloned());
         ensure!(tested.is_some() || args.dependency.is_empty(), "--dependency needs --config or --app");
+        ensure!(tested.is_some() || args.path.is_none(), "--path needs --config or --app");
+        let path = args.path.clone().or_else(|| Some(files.path_of(tested.as_ref()?)?.to_owned()));
         with_machines.retain(|app| Some(app) != tested.as_ref());
         let dependencies =
             if args.dependency.is_empty() { Vec::from_iter(with_machines) } else { args.dependency.clone() };
-        Ok(Self { apps, names, tested, dependencies })
-    }
-}
-
-/// The absolute path of the directory at which the paths of a scenario begin.
-pub(super) struct ScenarioDirectory(pub(super) PathBuf);
-
-impl ScenarioDirectory {
-    fn existing(&self, path: &str) -> Result<PathBuf, FileError> {
-        let path = self.0.join(path);
-        if path.exists() { Ok(path) } else { Err(FileError::Missing(path)) }
-    }
-}
-
-fn invalid(error: anyhow::Error) -> FileError {
-    FileError::Invalid(format!("{error:#}").into())
-}
-
-impl ProjectFiles for ScenarioDirectory {
-    fn check_directory(&self) -> Result<(), FileError> {
-        self.existing("").map(drop)
+        Ok(Self { apps: files.apps, names, tested, path, dependencies })
     }
 
-    fn app(&self, path: &str) -> Result<AppFile, FileError> {
-        let App { name, config, serves_http, groups, .. } =
-            App::read(&find_config(&self.existing(path)?)).map_err(invalid)?;
-        Ok(AppFile { path: config, name, serves_http, groups })
+    /// The apps that a scenario of `--config` describes, as they run on the cluster of `scenario`.
+    pub(super) fn described_apps(&self, scenario: &Scenario) -> Vec<AppSpec> {
+        let described = self.apps.iter().filter_map(|app| app.description.clone());
+        described.map(|app| app.within(&scenario.regions())).collect()
     }
 
-    fn secrets(&self, path: &str) -> Result<PathBuf, FileError> {
-        let path = self.existing(path)?;
-        secrets::read_file(&path).with_context(|| format!("read {}", path.display())).map_err(invalid)?;
-        Ok(path)
-    }
+    /// Refuses a scenario whose verdict would say nothing about the apps that a scenario of `--config` describes.
+    pub(super) fn check_use(&self, scenario: &Scenario) -> anyhow::Result<()> {
+        let described = self.described_apps(scenario);
+        if described.is_empty() {
+            return Ok(());
+        }
 
-    /// Scenarios for earlier versions have paths that begin at the current directory. Such a path stays relative.
-    fn argument(&self, path: &str) -> Result<PathBuf, FileError> {
-        let is_left_as_it_is = path.contains("{n}") || path == "-" || PathBuf::from(path).exists();
-        self.existing(path).or_else(|error| if is_left_as_it_is { Ok(path.into()) } else { Err(error) })
+        let mut clients = scenario.clients().peekable();
+        ensure!(
+            clients.peek().is_none() || clients.any(|(app, _)| self.names.contains(app)),
+            "it sends requests only to apps of its own; leave out --config"
+        );
+        for AppSpec { name, .. } in described {
+            ensure!(
+                scenario.apps.iter().all(|own| own.name != name),
+                "it has an app {name} of its own, and --config has one too; rename one of them, or leave out --config"
+            );
+        }
+        Ok(())
     }
 }

@@ -295,3 +295,16 @@ fn machine_is_not_created_if_a_node_with_unknown_machines_may_have_it() {
     assert!(!is_allowed(None, true) && !is_allowed(Some("iad"), true) && !is_allowed(Some("lhr"), false));
     assert!(is_allowed(Some("iad"), false));
 }
+
+#[test]
+fn only_the_first_deploy_makes_an_app_public_and_each_adds_a_wanted_private_address() {
+    for (wanted, is_first_deploy, kinds) in [
+        (Addresses::Public, true, &["v6", "shared_v4"][..]),
+        (Addresses::Public, false, &[]),
+        (Addresses::Private, true, &[ips::PRIVATE]),
+        (Addresses::Both, true, &["v6", "shared_v4", ips::PRIVATE]),
+        (Addresses::Both, false, &[ips::PRIVATE]),
+    ] {
+        assert_eq!(new_addresses(&configs_of(HTTP), &[], wanted, is_first_deploy), kinds, "{wanted:?}");
+    }
+}

@@ -194,3 +194,53 @@ fn paths_into_the_directory_follow_its_copy() {
     project.move_to("/app");
     assert_eq!(project.release_command.unwrap()[2], "cat /app/a /shopping/b >/app; X=/app/c:/app/d /my/shop");
 }
+
+#[test]
+fn app_that_names_an_image_takes_no_command_from_a_dockerfile() {
+    let database = ("fly.toml", "app = \"db\"\n[build]\nimage = \"postgres:17\"\n");
+
+    let error = try_read(&[database, ("Dockerfile", "FROM a\nCMD [\"sh\", \"web\"]")], &[]).unwrap_err();
+
+    assert!(error.contains("there is no command"), "{error}");
+}
+
+#[test]
+fn only_the_command_of_a_procfile_gets_the_port_and_the_user_can_set_another() {
+    let port = |keys: &str, files: &[(&str, &str)]| {
+        let config = format!("app = 'shop'\n{keys}");
+        let project =
+            read(&[&[("fly.toml", config.as_str()), ("Procfile", "web: serve $PORT")], files].concat());
+        let file = skein_app_config::load(&config, Format::Toml).config.unwrap();
+        let configs = crate::deploy::plan::configs(&file, &project, None).unwrap();
+        configs.values().next().unwrap().env.get("PORT").cloned()
+    };
+
+    assert_eq!(port("http_service.internal_port = 3000", &[]).unwrap(), "3000");
+    assert_eq!(port("", &[]).unwrap(), "8080");
+    assert_eq!(port("env.PORT = 1", &[]).unwrap(), "1");
+    assert_eq!(port("", &[("Dockerfile", "FROM a\nENV PORT=2")]).unwrap(), "2");
+    assert_eq!(port("processes.app = 'serve'", &[]), None);
+    assert_eq!(port("", &[("Dockerfile", "FROM a\nCMD [\"serve\"]")]), None);
+}
+
+#[test]
+fn app_runs_in_the_directory_whose_files_are_copied_to_workdir_one_by_one() {
+    let files = ["backend/app/main.py", "backend/alembic.ini", "docker/start.sh", "package.json"]
+        .map(|name| (name, ""));
+    for (instructions, directory) in [
+        (
+            "COPY backend/app /app/backend/app\nCOPY backend/alembic.ini /app/backend/\nWORKDIR /app/backend",
+            "@/backend",
+        ),
+        ("WORKDIR /code\nCOPY backend/app app\nCOPY backend/alembic.ini docker/start.sh ./", "@/backend"),
+        ("WORKDIR /code\nCOPY docker/start.sh package.json ./", "@"),
+        ("WORKDIR /code\nCOPY backend/app src", "@"),
+        ("COPY docker/start.sh /", "@"),
+    ] {
+        let dockerfile = format!("FROM a\n{instructions}\nCMD [\"serve\"]");
+
+        let project = read(&[&[APP, ("Dockerfile", dockerfile.as_str())], &files[..]].concat());
+
+        assert_eq!(project.directory.to_str(), Some(directory), "{instructions}");
+    }
+}
