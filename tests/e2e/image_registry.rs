@@ -1,6 +1,6 @@
 //! The cluster as a registry, and as a client of other registries.
 
-use std::fs::{self, File};
+use std::fs;
 use std::process::Command;
 
 use serde_json::{Value, json};
@@ -10,35 +10,10 @@ use crate::support::cluster::{TestEnvironment, json_string};
 use crate::support::disk::Disk;
 use crate::support::images::{Layer, Layout, web_server};
 use crate::support::node::Node;
-use crate::support::process::{ChildGuard, CommandResult, run};
+use crate::support::process::{CommandResult, run};
+use crate::support::registry::Registry;
 use crate::support::servers::{directory_of, first_node, skein_at};
 use crate::support::{TIMEOUT, eventually};
-
-/// A registry on loopback that serves the images of an app's layout.
-struct Registry {
-    _process: ChildGuard,
-    host: String,
-    log: std::path::PathBuf,
-}
-
-impl Registry {
-    fn of(layout: &Layout) -> Self {
-        let log = layout.path.with_extension("log");
-        let mut python = Command::new("python3");
-        python
-            .args(["-c", include_str!("../support/registry.py")])
-            .arg(&layout.path)
-            .args(["127.0.0.1", "0"]);
-        let process = ChildGuard::start(python.stdout(File::create(&log).unwrap()));
-        let port: u16 =
-            eventually("the registry listens", TIMEOUT, || fs::read_to_string(&log).unwrap().trim().parse());
-        Self { _process: process, host: format!("127.0.0.1:{port}"), log }
-    }
-
-    fn requests(&self, text: &str) -> usize {
-        fs::read_to_string(&self.log).unwrap().matches(text).count()
-    }
-}
 
 /// Creates an organization with an app of the same name, and returns its token.
 fn tenant(skein: impl Fn(&[&str]) -> CommandResult, name: &str) -> String {

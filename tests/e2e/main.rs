@@ -53,6 +53,7 @@ mod machines;
 mod membership;
 mod moves;
 mod privileges;
+mod project_file;
 mod project_scenarios;
 mod public_ports;
 mod queue;

@@ -25,6 +25,8 @@ class Handler(http.server.BaseHTTPRequestHandler):
         if self.path.startswith("/token"):
             is_known = authorization == "Basic " + base64.b64encode(b"me:secret").decode()
             return self.reply(200, json.dumps({"token": "good" if is_known else "anonymous"}).encode())
+        if self.path == "/v2/":
+            return self.reply(200)
         repository, kind, version = self.path.split("/")[-3:]
         if repository == "private" and authorization != "Bearer good":
             challenge = f'Bearer realm="http://{self.headers["host"]}/token",service="test"'
@@ -44,7 +46,10 @@ class Handler(http.server.BaseHTTPRequestHandler):
         start = int(self.headers.get("range", "bytes=0-")[6:-1])
         breaks = repository == "flaky" and is_layer and self.is_first(version)
         body = body[::-1] if repository == "forged" and is_layer else body
-        self.reply(206 if start else 200, body[start:], {"docker-content-digest": version}, len(body) // 2 if breaks else None)
+        headers = {"docker-content-digest": version}
+        if kind == "manifests":
+            headers["content-type"] = json.loads(body).get("mediaType", "application/vnd.oci.image.manifest.v1+json")
+        self.reply(206 if start else 200, body[start:], headers, len(body) // 2 if breaks else None)
 
     do_HEAD = do_GET
 
