@@ -41,9 +41,10 @@ fuzz-check:
 scripts-check:
     .ci/lint-scripts
 
-# The workflows for GitHub are valid.
+# The workflows for GitHub are valid, also that of the guide to CI.
 workflows-check:
     actionlint
+    sed -n '/^```yaml$/,/^```$/{/^```/!p}' docs/guides/ci.md | actionlint -stdin-filename docs/guides/ci.md -
 
 # The tests that need nothing but Rust, as in the README.
 test *args:
