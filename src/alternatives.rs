@@ -17,8 +17,7 @@ const BY_API: &str = "set it in the Machine's configuration, with the Machines A
 /// The command, the words that it lacks, and the alternative. `*` is any command.
 #[rustfmt::skip]
 const ALTERNATIVES: &[(&str, &str, &str)] = &[
-    ("", "launch", "write a fly.toml with `app` and `[http_service]`, or keep the one that you have; `skein deploy` creates the app"),
-    ("", "postgres pg mpg", "deploy PostgreSQL as an app with a volume; examples/replicas has a primary and a replica in each region"),
+    ("", "postgres pg mpg", "deploy PostgreSQL as an app with a volume, which `skein launch --db postgres` writes; examples/replicas has a primary and a replica in each region"),
     ("", "redis consul", OWN_APP),
     ("", "storage extensions ext", "use a service of your own, and give the app its address with `skein secrets set`"),
     ("", "litefs-cloud lfsc", "`skein backup setup` backs up volumes"),
@@ -53,6 +52,8 @@ const ALTERNATIVES: &[(&str, &str, &str)] = &[
     ("images", "update", "use `skein deploy --image IMAGE`"),
     ("ips", "allocate", "use `skein ips allocate-v4 --shared` and `skein ips allocate-v6`"),
     ("ips", "private", "`skein machines status ID` shows the private address"),
+    ("launch", "--no-deploy --now --yes -y --copy-config", "`skein launch` only writes files, asks nothing and keeps your fly.toml; leave it out"),
+    ("launch", "--name --region -r --generate-name", "change `app` or `primary_region` in the fly.toml that it writes"),
     ("logs", "--select -s", "name the Machine with -m"),
     ("machines", "create", "use `skein machines run --skip-start`"),
     ("machines", "leases wait", "use the Machines API"),

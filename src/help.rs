@@ -7,7 +7,7 @@ use clap::builder::StyledStr;
 
 pub(crate) const GROUPS: [(&str, &str); 8] = [
     ("A cluster on this host", "up stop down run doctor"),
-    ("Deploy apps", "deploy releases scale secrets config apps images volumes machines"),
+    ("Deploy apps", "launch deploy releases scale secrets config apps images volumes machines"),
     ("Reach an app", "curl open endpoint ssh console proxy"),
     ("See what happens", "status dashboard top logs explain traces trace checks snapshot chaos"),
     ("Addresses and networks", "ips certs services egress networks policies wireguard dig"),

@@ -39,6 +39,7 @@ mod help;
 mod images;
 mod ips;
 mod keys;
+mod launch;
 mod local_authority;
 mod local_node;
 mod login;
@@ -144,6 +145,8 @@ enum Verb {
     /// The cluster's own keys: rotate
     #[command(subcommand)]
     Keys(keys::KeysCommand),
+    /// Writes a fly.toml for each app of a repository or Compose file, and a scenario with all of them
+    Launch(launch::LaunchArgs),
     /// Deploys an app from its fly.toml
     Deploy(Box<deploy::DeployArgs>),
     /// Lists the releases of an app, or deploys one again: rollback, cancel
@@ -337,6 +340,7 @@ fn run(verb: Verb, ctx: &Ctx) -> anyhow::Result<ExitCode> {
             runtime::single_thread()?.block_on(doctor::run(ctx)).map(success)
         }
         Verb::Up(args) => runtime::multi_thread()?.block_on(up::run(*args, ctx, steps::INTERPRETER)),
+        Verb::Launch(args) => runtime::single_thread()?.block_on(launch::run(args, ctx)).map(success),
         Verb::Stop(args) => runtime::single_thread()?.block_on(down::stop(args, ctx)),
         Verb::Run(args) => runtime::single_thread()?.block_on(up::run_command(*args, ctx)),
         Verb::Curl(args) => runtime::single_thread()?.block_on(curl::run(args, ctx)),
@@ -467,6 +471,7 @@ async fn call(verb: Verb, ctx: &Ctx) -> anyhow::Result<()> {
         | Verb::Stop(_)
         | Verb::Down(_)
         | Verb::Run(_)
+        | Verb::Launch(_)
         | Verb::Curl(_)
         | Verb::Dashboard
         | Verb::Logout { .. }

@@ -47,6 +47,7 @@ fn check_command(words: &[String]) -> anyhow::Result<()> {
         | Verb::Stop(_)
         | Verb::Down(_)
         | Verb::Run(_)
+        | Verb::Launch(_)
         | Verb::Curl(_)
         | Verb::Dashboard
         | Verb::Server(_)

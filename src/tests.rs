@@ -166,7 +166,7 @@ fn everyday_command_lines_of_flyctl_are_parsed() {
 #[test]
 fn what_only_flyctl_has_is_answered_with_an_alternative() {
     for (line, expected) in [
-        ("launch --no-deploy", "no `launch`: write a fly.toml"),
+        ("launch --no-deploy", "no `launch --no-deploy`: `skein launch` only writes files"),
         ("--cluster a pg create", "no `pg`: deploy PostgreSQL"),
         ("m run --shell ubuntu", "no `machines run --shell`: `skein console`"),
         ("logs --path fly.yml", "no `logs --path`: name the configuration with -c"),
