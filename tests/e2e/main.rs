@@ -46,6 +46,7 @@ mod isolation;
 mod keep_alive;
 mod kept_connections;
 mod keys;
+mod launch;
 mod lifecycle;
 mod links;
 mod lost_nodes;

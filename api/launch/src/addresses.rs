@@ -53,6 +53,8 @@ const HOST_ENDINGS: [&str; 15] = [
 /// Words that may follow such an ending, as in `DB_HOST_REPLICA`.
 const QUALIFIERS: [&str; 10] =
     ["name", "ip", "primary", "replica", "read", "write", "prod", "production", "dev", "test"];
+/// The last words of names whose values are no addresses, whatever they look like, unless they are URLs.
+const CREDENTIALS: [&str; 5] = ["password", "pass", "secret", "token", "key"];
 /// Domains of managed databases.
 const DATA_DOMAINS: [&str; 7] = [
     ".rds.amazonaws.com",
@@ -79,6 +81,10 @@ pub(crate) fn find(name: &str, text: &str) -> Vec<Address> {
     let mut urls = Vec::new();
     for (at, _) in text.match_indices("://") {
         urls.push(url(name, text, at, &mut found));
+    }
+
+    if words(name).last().is_some_and(|word| CREDENTIALS.contains(&word.as_str())) {
+        return found;
     }
 
     // A connection string such as `host=db dbname=shop` says itself what it is about.
@@ -141,19 +147,30 @@ fn url(name: &str, text: &str, at: usize, found: &mut Vec<Address>) -> Range<usi
     // People leave `/`, `#` and `?` in passwords unescaped, so an `@` ends the user's part unless a host precedes the path.
     let authority_end = rest.find(['/', '?', '#']).unwrap_or(rest.len());
     let authority = &rest[..authority_end];
-    let has_password =
-        authority.split_once(':').is_some_and(|(_, after)| !after.starts_with(char::is_numeric));
+    let is_other = OTHER_SCHEMES.contains(&scheme.as_str());
+    let is_port = |text: &str| {
+        text.starts_with(char::is_numeric)
+            && (is_other || rest.split('@').next().is_some_and(|user| user.contains('=')))
+    };
+    let has_password = authority.split_once(':').is_some_and(|(_, after)| !is_port(after));
     let user_end = authority.rfind('@').or_else(|| if has_password { rest.rfind('@') } else { None });
     let hosts_start = user_end.map_or(0, |at| at + 1);
     let hosts = rest[hosts_start..].split(['/', '?', '#', ';', '"', '\'', ')']).next().unwrap_or_default();
 
-    let is_data = !OTHER_SCHEMES.contains(&scheme.as_str()) || is_about_data(name);
+    let is_data = !is_other || is_about_data(name);
     for piece in pieces(hosts, start + hosts_start, |c| c == ',') {
         // In a list of URLs, the last piece is the scheme of the next one.
         let is_scheme = text[piece.end..].starts_with("://");
         if let Some((host, port)) = host_and_port(text, piece).filter(|_| !is_scheme) {
             let port = port.or((scheme == "http").then_some(80));
             found.push(Address { host, port, is_data });
+        }
+    }
+
+    let hosts_end = hosts_start + hosts.len();
+    for parameter in pieces(&rest[hosts_end..], start + hosts_end, |c| "?&\"'".contains(c)) {
+        if is_data && text[parameter.clone()].starts_with("host=") {
+            found.extend(bare(text, parameter.start + "host=".len()..parameter.end, true, true));
         }
     }
     whole

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use crate::known::Known;
+use crate::known::{Known, WEB_PORTS};
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) enum Role {
@@ -104,6 +104,11 @@ pub(crate) struct App {
 }
 
 impl App {
+    /// Orders apps by how likely each is the one that people visit.
+    pub(crate) fn prominence(&self) -> impl Ord + use<> {
+        (self.role == Role::Web, self.http_port.is_some_and(|port| WEB_PORTS.contains(&port)), self.is_own)
+    }
+
     /// The value of a variable, whether it is a secret or not.
     pub(crate) fn variable(&self, name: &str) -> Option<&str> {
         self.secrets.get(name).or_else(|| self.env.get(name)).map(String::as_str)

@@ -77,23 +77,25 @@ pub(crate) fn add(
 
     let has_own = apps.iter().any(|app| app.is_own);
     for client in apps.iter_mut().filter(|client| client.is_own || (!has_own && client.role == Role::Web)) {
-        connect(client, &app, notes);
+        if let Some((variable, url)) = url(&app) {
+            connect(client, &app.name, variable, url, notes);
+        }
     }
     apps.insert(0, app);
     Ok(())
 }
 
-/// Gives an app the URL of a database, if that is of a kind with a usual variable.
-pub(crate) fn connect(client: &mut App, database: &App, notes: &mut Notes) {
-    if let Some((variable, url)) = url(database) {
-        client.set_secret(variable, url);
-        let text = format!("gets the address of {} as the secret {variable}", database.name);
-        notes.add(NoteKind::Guessed, &client.name, text);
-    }
+pub(crate) fn connect(client: &mut App, database: &str, variable: &str, url: String, notes: &mut Notes) {
+    client.set_secret(variable, url);
+    notes.add(
+        NoteKind::Guessed,
+        &client.name,
+        format!("gets the address of {database} as the secret {variable}"),
+    );
 }
 
 /// The usual variable for a database, and its URL, by the variables that the official image reads.
-fn url(database: &App) -> Option<(&'static str, String)> {
+pub(crate) fn url(database: &App) -> Option<(&'static str, String)> {
     let get = |names: &[&str]| {
         names.iter().find_map(|name| database.variable(name).filter(|value| !value.is_empty()))
     };

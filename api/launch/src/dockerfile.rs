@@ -27,7 +27,8 @@ impl Dockerfile {
     /// `target` names the stage; by default it is the last one.
     pub(crate) fn parse(path: &Path, text: &str, target: Option<&str>) -> Result<Self, Error> {
         let refuse = |problem: String| Error::File { path: path.to_owned(), problem };
-        let parsed = parse_dockerfile::parse(text).map_err(|error| refuse(error.to_string()))?;
+        let readable = without_empty_lists(text);
+        let parsed = parse_dockerfile::parse(&readable).map_err(|error| refuse(error.to_string()))?;
         let stages: Vec<_> = parsed.stages().collect();
         let named = |name: &str, before: usize| {
             stages[..before].iter().rposition(|stage| {
@@ -121,6 +122,16 @@ impl Dockerfile {
         }
         text
     }
+}
+
+/// Docker accepts `ENTRYPOINT []` and `CMD []`, and the parser does not. Spaces keep the positions of all other text.
+fn without_empty_lists(text: &str) -> String {
+    let blank = |line: &str| {
+        let compact = line.split_whitespace().collect::<String>().to_ascii_uppercase();
+        let is_empty = ["ENTRYPOINT[]", "CMD[]"].contains(&compact.as_str());
+        if is_empty { line.replace(|c: char| c.is_ascii_graphic(), " ") } else { line.to_owned() }
+    };
+    text.split_inclusive('\n').map(blank).collect()
 }
 
 /// Whether a path or a name means only itself, in the quotes of a Dockerfile and in an ignore file.

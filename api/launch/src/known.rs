@@ -66,6 +66,9 @@ const OTHERS: [(&str, &[&str], u16); 18] = [
     ("mongo-express", &["mongo-express"], 8081),
 ];
 
+/// The usual ports of web servers, the most likely first.
+pub(crate) const WEB_PORTS: [u16; 8] = [80, 8080, 8000, 3000, 5000, 4000, 5173, 4200];
+
 /// Ports of databases, queues and mail servers.
 pub(crate) const DATA_PORTS: [u16; 21] = [
     25, 465, 587, 1025, 1433, 1521, 1883, 2181, 3306, 4222, 5432, 5671, 5672, 6379, 6380, 6432, 9042, 9092,
@@ -75,7 +78,8 @@ pub(crate) const DATA_PORTS: [u16; 21] = [
 /// The name of an image without Docker Hub's prefixes, and its tag.
 fn split(image: &str) -> (&str, &str) {
     let image = image.split('@').next().unwrap_or(image);
-    let image = image.trim_start_matches("docker.io/").trim_start_matches("library/");
+    let image =
+        image.trim_start_matches("index.").trim_start_matches("docker.io/").trim_start_matches("library/");
     image.rsplit_once(':').filter(|(_, tag)| !tag.contains('/')).unwrap_or((image, ""))
 }
 

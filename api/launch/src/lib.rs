@@ -33,7 +33,6 @@ pub use output::{File, SCENARIO};
 pub use project::{Entry, Project};
 pub use yaml::check_yaml;
 
-use app::Role;
 use hosts::Hosts;
 use names::Names;
 use notes::Notes;
@@ -62,7 +61,9 @@ pub fn translate(
         Some(compose) => compose::apps(project, compose, &mut names, &mut hosts, &mut notes)?,
         None => Vec::new(),
     };
-    if !apps.iter().any(|app| app.is_own || app.role == Role::Web) {
+    if source::is_started_by(project, &apps) {
+        source::note_unused(project, &apps, &mut notes);
+    } else {
         let context = source::Context { project, hosts: &hosts, services: &apps, options, new_secret };
         apps.extend(source::app(&context, &mut names, &mut notes)?);
     }

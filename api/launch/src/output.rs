@@ -81,10 +81,10 @@ fn config_paths(project: &dyn Project, apps: &[App], notes: &mut Notes) -> Resul
         apps.iter().map(|app| app.directory.join(format!("fly.{}.toml", app.name))).collect();
     let mut candidates: Vec<_> =
         apps.iter().enumerate().filter(|(_, app)| app.is_own || app.role == Role::Web).collect();
-    candidates.sort_by_key(|(_, app)| (app.role != Role::Web, !app.is_own));
+    candidates.sort_by_key(|(_, app)| app.prominence());
 
     let mut taken = BTreeSet::new();
-    for (index, app) in candidates {
+    for (index, app) in candidates.into_iter().rev() {
         let usual = app.directory.join("fly.toml");
         if !taken.insert(usual.clone()) {
             continue;

@@ -5,6 +5,7 @@ mod node;
 mod rails;
 mod recipe;
 
+use std::collections::BTreeSet;
 use std::path::Path;
 
 use fly_toml::{AppConfig, Format};
@@ -16,7 +17,7 @@ use crate::databases::{self, Database};
 use crate::dockerfile::Dockerfile;
 use crate::error::Error;
 use crate::hosts::Hosts;
-use crate::names::Names;
+use crate::names::{Names, words};
 use crate::notes::{NoteKind, Notes};
 use crate::options::Options;
 use crate::output::quoting::command_line;
@@ -24,6 +25,8 @@ use crate::output::{MARK, secrets};
 use crate::project::{Project, shown};
 
 const DEFAULT_PORT: u16 = 8080;
+const APP_NAMES: [&str; 5] = ["app", "web", "api", "backend", "frontend"];
+const APP_FILES: [&str; 5] = ["Dockerfile", "Procfile", "bin/rails", "manage.py", "package.json"];
 
 pub(crate) struct Context<'a> {
     pub(crate) project: &'a dyn Project,
@@ -32,6 +35,25 @@ pub(crate) struct Context<'a> {
     pub(crate) services: &'a [App],
     pub(crate) options: &'a Options,
     pub(crate) new_secret: &'a dyn Fn() -> String,
+}
+
+/// Whether a service runs the project's code: it is built from it, or has an image and a name that suggests so.
+pub(crate) fn is_started_by(project: &dyn Project, services: &[App]) -> bool {
+    let of_directory = words(&project.root().file_name().unwrap_or_default().to_string_lossy());
+    let is_app_name = |word: &String| APP_NAMES.contains(&word.as_str()) || of_directory.contains(word);
+    services.iter().any(|app| app.is_own || (app.known.is_none() && words(&app.name).iter().any(is_app_name)))
+}
+
+/// Notes that the directory looks like an app, if no service is built from it.
+pub(crate) fn note_unused(project: &dyn Project, services: &[App], notes: &mut Notes) {
+    let is_built = services.iter().any(|app| app.is_own && app.directory.as_os_str().is_empty());
+    if let Some(file) = APP_FILES.into_iter().find(|file| !is_built && project.has(file)) {
+        notes.add(
+            NoteKind::LeftOut,
+            file,
+            "no service is built from this directory, so it gets no app of its own",
+        );
+    }
 }
 
 /// `None` if the directory has no app.
@@ -59,8 +81,13 @@ pub(crate) fn app(context: &Context<'_>, names: &mut Names, notes: &mut Notes) -
         return Ok(None);
     }
 
+    let mut connected = BTreeSet::new();
     for service in context.services {
-        databases::connect(&mut app, service, notes);
+        if let Some((variable, url)) = databases::url(service)
+            && connected.insert(variable)
+        {
+            databases::connect(&mut app, &service.name, variable, url, notes);
+        }
     }
     if !context.services.is_empty() {
         let text = "no service of the Compose file starts it, so it reaches them as NAME.flycast, and not at localhost";

@@ -74,6 +74,8 @@ fn documents(text: &str) -> impl Iterator<Item = String> {
 }
 
 fn parse(path: &Path, text: &str, document: &str) -> Result<Node, Error> {
+    // Compose accepts a tab after a colon, and the parser does not.
+    let document = &document.replace(":\t", ": ");
     let mut report = Report::about(document);
     let root = parse_yaml(document, &mut report);
     if !report.has_errors() {

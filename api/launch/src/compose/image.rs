@@ -1,6 +1,6 @@
 //! Translates `image` and `build`. What a Machine can't mount is added to a copy of the Dockerfile.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use super::model;
@@ -11,7 +11,7 @@ use crate::app::{self, Build, Ignore, Origin};
 use crate::clients;
 use crate::dockerfile::{Dockerfile, is_plain};
 use crate::error::Error;
-use crate::notes::{NoteKind, Notes};
+use crate::notes::NoteKind;
 use crate::project::{Entry, relative, shown};
 
 /// The image of a service, before anything is added to it.
@@ -136,6 +136,7 @@ pub(super) fn finish(translation: &mut Translation<'_>, base: Base, mounted: &Mo
     translation.app.ignore = ignore(translation, &base, &directory, &copies, mounted)?;
     translation.app.origin = Origin::Build(Build { dockerfile, args: build_args(translation) });
     translation.app.directory = directory;
+    scan_proxy_configuration(translation, &base);
     if translation.app.is_own && translation.compose.services.len() > 1 {
         for code in base.context.iter().chain(copies.iter().map(|copy| &copy.source)) {
             if matches!(project.entry(code), Entry::Directory { .. }) {
@@ -144,6 +145,22 @@ pub(super) fn finish(translation: &mut Translation<'_>, base: Base, mounted: &Mo
         }
     }
     Ok(())
+}
+
+/// A reverse proxy often has the addresses of other services only in a file that its Dockerfile copies.
+fn scan_proxy_configuration(translation: &mut Translation<'_>, base: &Base) {
+    let is_proxy =
+        ["nginx", "httpd", "caddy", "haproxy"].iter().any(|name| base.dockerfile.base.contains(name));
+    if let Some(context) = &base.context
+        && let Entry::Directory { names } = translation.project.entry(context)
+        && is_proxy
+    {
+        for name in
+            names.iter().filter(|name| [".conf", ".cfg", "Caddyfile"].iter().any(|part| name.contains(part)))
+        {
+            translation.scan(&context.join(name));
+        }
+    }
 }
 
 fn usable_copies<'m>(
@@ -243,12 +260,16 @@ fn ignore(
     // The Dockerfile may copy a `.env` file, from which the app would take what is withheld.
     for file in base.context.iter().flat_map(|context| project.env_files(context)) {
         let text = project.read(&file)?.unwrap_or_default();
-        let mut found = Notes::default();
-        hosts.rewrite_env_file("", "", &text, &mut found);
-        if !paths.contains(&file) && found.finish().iter().any(|note| note.kind == NoteKind::Withheld) {
+        let variables = text
+            .lines()
+            .filter(|line| !line.trim_start().starts_with('#'))
+            .filter_map(|line| line.split_once('='));
+        let outside: BTreeSet<_> = variables.flat_map(|(name, value)| hosts.outside(name, value)).collect();
+        if !outside.is_empty() && !paths.contains(&file) {
             let text = format!(
-                "{} stays out of the image, because it names servers outside the project",
-                shown(&file)
+                "{} names {}, so it stays out of the image; `env_file` would pass its other values",
+                shown(&file),
+                Vec::from_iter(outside).join(", ")
             );
             translation.note(NoteKind::Withheld, text);
             paths.push(file);

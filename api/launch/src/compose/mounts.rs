@@ -6,7 +6,7 @@ use data_encoding::BASE64;
 
 use super::model::{FileSource, FileUse, Mount};
 use super::translation::Translation;
-use crate::addresses;
+
 use crate::app::{Content, Role, Volume};
 use crate::error::Error;
 use crate::names::Names;
@@ -203,6 +203,11 @@ impl Mounts<'_, '_> {
         let project = self.translation.project;
         let Some(source) = project.inside(written) else {
             self.leave_out(&target, &format!("{written} is outside the project"));
+            if written.ends_with("docker.sock") {
+                let text =
+                    "needs the Docker engine, which a Machine does not have; remove it from skein.toml";
+                self.translation.note(NoteKind::Edit, text);
+            }
             return Ok(());
         };
         match project.entry(&source) {
@@ -285,7 +290,7 @@ impl Mounts<'_, '_> {
             if is_env_file(&file.source) {
                 self.env_file(&file)?;
             } else {
-                self.scan(&file.source);
+                self.translation.scan(&file.source);
                 self.translation.app.files.insert(shown(&file.target), Content::Local(file.source));
             }
         }
@@ -342,36 +347,5 @@ impl Mounts<'_, '_> {
             self.translation.record_calls(name, value);
         }
         Ok(())
-    }
-
-    /// Looks for addresses in a file that the Machine gets unchanged.
-    fn scan(&mut self, path: &Path) {
-        // A file that is no text, such as a compressed dump, names no address.
-        let Ok(Some(text)) = self.translation.project.text(path) else { return };
-        let file = shown(path);
-        let hosts = self.translation.hosts;
-        for line in
-            text.lines().filter(|line| !line.trim_start().starts_with(['#', ';']) && line.len() <= 1000)
-        {
-            self.translation.record_calls("", line);
-            for host in hosts.outside("", line) {
-                let text = format!(
-                    "{file} names {host}, a server outside the project; remove it before you inject faults"
-                );
-                self.translation.note(NoteKind::Edit, text);
-            }
-            for host in addresses::find("", line).into_iter().map(|address| &line[address.host]) {
-                if let Some(app) = hosts.app(host).filter(|app| !app.eq_ignore_ascii_case(host)) {
-                    self.translation
-                        .note(NoteKind::Edit, format!("replace the host {host} by {app} in {file}"));
-                }
-            }
-            if line.contains("127.0.0.11") {
-                let text = format!(
-                    "{file} names Docker's resolver 127.0.0.11; use [fdaa::3], and hosts such as NAME.flycast"
-                );
-                self.translation.note(NoteKind::Edit, text);
-            }
-        }
     }
 }

@@ -6,11 +6,9 @@ use std::collections::BTreeSet;
 
 use super::model::Service;
 use crate::app::{App, Role};
-use crate::known::DATA_PORTS;
+use crate::known::{DATA_PORTS, WEB_PORTS};
 use crate::notes::{NoteKind, Notes};
 
-/// The usual ports of web servers, the most likely first.
-const WEB_PORTS: [u16; 8] = [80, 8080, 8000, 3000, 5000, 4000, 5173, 4200];
 /// Ports of debuggers and of live reloading.
 const DEBUG_PORTS: [u16; 9] = [1234, 2345, 5005, 5678, 5858, 9003, 9229, 9230, 35729];
 /// Further ports that do not serve plain HTTP: SSH, DNS, TLS and gRPC.
@@ -93,11 +91,13 @@ pub(super) fn assign(app: &mut App, service: &Service, called: &Called, notes: &
 }
 
 fn web_port(published: &[u16], not_http: &BTreeSet<u16>) -> Option<u16> {
-    let is_other = |port: &u16| {
-        not_http.contains(port)
-            || [&DATA_PORTS[..], &DEBUG_PORTS, &OTHER_PORTS].iter().any(|ports| ports.contains(port))
-    };
+    let is_other =
+        |port: &u16| not_http.contains(port) || DEBUG_PORTS.contains(port) || OTHER_PORTS.contains(port);
     let usual = WEB_PORTS.into_iter().find(|port| published.contains(port));
+    // Beside the port of a mail server or a queue, an unusual one is that of its console.
+    if usual.is_none() && published.iter().any(|port| DATA_PORTS.contains(port)) {
+        return None;
+    }
     usual.or_else(|| published.iter().copied().find(|port| *port != 0 && !is_other(port)))
 }
 

@@ -1,5 +1,7 @@
 //! The state of the translation of one service.
 
+use std::path::Path;
+
 use serde_json::Value;
 
 use super::model::{Compose, Service};
@@ -8,7 +10,7 @@ use crate::app::App;
 use crate::error::Error;
 use crate::hosts::Hosts;
 use crate::notes::{NoteKind, Notes};
-use crate::project::Project;
+use crate::project::{Project, shown};
 
 /// An address of an app of the project, which some service names.
 pub(super) struct Call {
@@ -52,6 +54,36 @@ impl<'a> Translation<'a> {
         for address in addresses::find(name, value) {
             let app = self.hosts.app(&value[address.host]);
             self.calls.extend(app.map(|app| Call { app: app.to_owned(), port: address.port }));
+        }
+    }
+
+    /// Looks for addresses in a file that the Machine gets unchanged.
+    pub(super) fn scan(&mut self, path: &Path) {
+        // A file that is no text, such as a compressed dump, names no address.
+        let Ok(Some(text)) = self.project.text(path) else { return };
+        let file = shown(path);
+        let hosts = self.hosts;
+        for line in
+            text.lines().filter(|line| !line.trim_start().starts_with(['#', ';']) && line.len() <= 1000)
+        {
+            self.record_calls("", line);
+            for host in hosts.outside("", line) {
+                let text = format!(
+                    "{file} names {host}, a server outside the project; remove it before you inject faults"
+                );
+                self.note(NoteKind::Edit, text);
+            }
+            for host in addresses::find("", line).into_iter().map(|address| &line[address.host]) {
+                if let Some(app) = hosts.app(host).filter(|app| !app.eq_ignore_ascii_case(host)) {
+                    self.note(NoteKind::Edit, format!("replace the host {host} by {app} in {file}"));
+                }
+            }
+            if line.contains("127.0.0.11") {
+                let text = format!(
+                    "{file} names Docker's resolver 127.0.0.11; use [fdaa::3], and hosts such as NAME.flycast"
+                );
+                self.note(NoteKind::Edit, text);
+            }
         }
     }
 }

@@ -32,8 +32,8 @@ pub(super) fn text(
         }
     }
 
-    // Of several web services, the last one depends on the others, as a reverse proxy does.
-    let Some(web) = apps.iter().rfind(|app| app.role == Role::Web) else {
+    // Among equals the last one wins, which depends on the others as a reverse proxy does.
+    let Some(web) = apps.iter().filter(|app| app.role == Role::Web).max_by_key(|app| app.prominence()) else {
         notes.add(
             NoteKind::LeftOut,
             super::SCENARIO,

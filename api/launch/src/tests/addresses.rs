@@ -60,6 +60,8 @@ fn other_values_stay_as_they_are() {
         ("DB_HOST", "127.0.0.1"),
         ("DB_HOST", "/var/run/postgresql"),
         ("DB_NAME", "shop.main"),
+        ("DB_PASSWORD", "a.b:5432"),
+        ("DATABASE_URL", "postgres://db:5432/shop?user=me@example.com"),
         ("EMAIL_HOST_USER", "mailer"),
         ("MAIL_FROM_ADDRESS", "shop@example.com"),
         ("POSTGRES_HOST_AUTH_METHOD", "trust"),

@@ -131,3 +131,14 @@ fn mounts_without_a_translation_are_named() {
     }
     assert!(!launch.committed().contains("key") && !launch.committed().contains("RUN"));
 }
+
+#[test]
+fn configuration_that_a_proxy_is_built_with_gives_ports() {
+    let files = Files::new(&[
+        ("proxy/Dockerfile", "FROM nginx\nENTRYPOINT []"),
+        ("proxy/site.conf", "server api:5000;"),
+    ]);
+    let launch =
+        files.services(json!({"api": {"image": "a"}, "proxy": {"build": {"context": "/src/shop/proxy"}}}));
+    assert_eq!(launch.toml("fly.api.toml")["services"][0]["internal_port"], 5000);
+}

@@ -118,3 +118,14 @@ fn directory_without_an_app_is_refused() {
     let result = Files::new(&[("README.md", "")]).translate(None, &with(&[Database::Redis]));
     assert!(refusal(result).starts_with("found no app"));
 }
+
+#[test]
+fn directory_is_an_app_beside_other_peoples_servers_but_not_beside_its_own_image() {
+    let launch =
+        |name: &str| Files::new(&[START]).services(json!({name: {"image": "a", "ports": [{"target": 80}]}}));
+
+    assert_eq!(launch("keycloak").paths(), ["fly.keycloak.toml", "fly.toml", "skein.toml"]);
+    assert_eq!(launch("keycloak").toml("skein.toml")["load"][0]["app"], "shop");
+    assert_eq!(launch("shop").paths(), ["fly.toml", "skein.toml"]);
+    launch("shop").expect_note(NoteKind::LeftOut, "package.json: no service is built");
+}
