@@ -64,6 +64,11 @@ pub(crate) fn set_note_listener(listener: impl Fn(&str) + Send + Sync + 'static)
     let _already_set = NOTE_LISTENER.set(Box::new(listener));
 }
 
+/// Whether the user reads messages through a listener, and not on stderr.
+pub(crate) fn has_note_listener() -> bool {
+    NOTE_LISTENER.get().is_some()
+}
+
 /// The number of [`MuteGuard`] guards.
 static MUTED: AtomicUsize = AtomicUsize::new(0);
 

@@ -8,12 +8,15 @@ use std::ffi::OsString;
 use std::fs::{self, File};
 use std::io::{self, Seek as _};
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
+use std::pin::pin;
+use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
 use serde::Serialize;
 use skein_images::local::{Ignore, write_context};
+use tokio::io::{AsyncBufReadExt as _, BufReader};
+use tokio::net::unix::pipe;
 use tokio::process::Command;
 
 use super::ignore_file::{DOCKERIGNORE, read_patterns};
@@ -25,6 +28,8 @@ const BUILDKIT_VARIABLE: &str = "DOCKER_BUILDKIT";
 /// The builder gets the secrets in variables with this prefix, because other users can read its arguments.
 const SECRET_PREFIX: &str = "SKEIN_BUILD_SECRET_";
 const INFO_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long the last output of a builder is awaited. A process that it has left behind could keep the pipe open.
+const LAST_OUTPUT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The input of a build. It has no `Debug` output, because it contains secrets.
 #[derive(Clone, Serialize)]
@@ -80,7 +85,7 @@ impl Build {
             (0..).zip(&self.secrets).map(|(index, (_, value))| (format!("{SECRET_PREFIX}{index}"), value)),
         );
         self.add_context(&mut command, builder.kind, patterns, output)?;
-        builder.run(command).await.context("the build failed")?;
+        builder.run(command, None).await.context("the build failed")?;
 
         let archive = output.join("image.tar");
         builder.save(&tag, &archive).await.context("save the built image")?;
@@ -214,16 +219,24 @@ impl Builder {
         if self.kind == Kind::Buildah {
             let mut command = self.command(&["push", "--quiet", tag]);
             command.arg(OsString::from_iter(["docker-archive:".as_ref(), archive.as_os_str()]));
-            return self.run(command).await;
+            return self.run(command, None).await;
         }
-        let mut command = self.command(&["save", tag]);
-        command.stdout(File::create(archive).context("make a temporary file")?);
-        self.run(command).await
+        let file = File::create(archive).context("make a temporary file")?;
+        self.run(self.command(&["save", tag]), Some(file)).await
     }
 
-    async fn run(&self, mut command: Command) -> anyhow::Result<()> {
+    /// Without `stdout`, all output is for the user.
+    async fn run(&self, mut command: Command, stdout: Option<File>) -> anyhow::Result<()> {
         let program = self.program.display();
-        let status = command.status().await.with_context(|| format!("run {program}"))?;
+        let status = if out::has_note_listener() {
+            relay(command, stdout).await
+        } else {
+            if let Some(file) = stdout {
+                command.stdout(file);
+            }
+            command.status().await
+        };
+        let status = status.with_context(|| format!("run {program}"))?;
         ensure!(status.success(), "{program} ended with {status}; nothing was changed");
         Ok(())
     }
@@ -231,6 +244,29 @@ impl Builder {
     async fn succeeds(&self, words: &[&str]) -> bool {
         self.command(words).output().await.is_ok_and(|output| output.status.success())
     }
+}
+
+/// Runs a command, and writes its output as messages. In the daemon of `skein up`, stderr is only a log file.
+async fn relay(mut command: Command, stdout: Option<File>) -> io::Result<ExitStatus> {
+    let (sender, receiver) = pipe::pipe()?;
+    let sender = sender.into_blocking_fd()?;
+    command.stderr(sender.try_clone()?).stdout(stdout.map_or_else(|| Stdio::from(sender), Stdio::from));
+    let mut child = command.spawn()?;
+    // The pipe ends only when the command's copies of it are closed too.
+    drop(command);
+
+    let mut output = pin!(async {
+        let mut lines = BufReader::new(receiver).split(b'\n');
+        while let Some(line) = lines.next_segment().await? {
+            out::announce(&String::from_utf8_lossy(&line));
+        }
+        io::Result::Ok(())
+    });
+    tokio::select! {
+        ended = &mut output => ended?,
+        _ = child.wait() => tokio::time::timeout(LAST_OUTPUT_TIMEOUT, output).await.unwrap_or(Ok(()))?,
+    }
+    child.wait().await
 }
 
 #[cfg(test)]

@@ -188,6 +188,24 @@ fn search_pulls_and_builds_each_image_once() {
 }
 
 #[test]
+fn detached_up_shows_why_a_build_has_failed() {
+    require!(root);
+    let project =
+        Project::new(&[("fly.toml", "app = 'web'\nskein.runtime = 'image'"), ("Dockerfile", "FROM a")]);
+    let docker = project.environment.path().join("docker");
+    write_program(
+        &docker,
+        "#!/bin/sh\n[ \"$2\" = build ] || exit 0\necho step 1; echo no such image >&2; exit 1",
+    );
+
+    let mut up = project.command(User::Root, "up -c fly.toml --regions iad --detach --name");
+    up.arg(&project.environment.name).args(NO_RESOLVER).env("SKEIN_BUILDER", docker);
+    let error = run(&mut up, COMMAND_TIMEOUT).refused();
+
+    assert!(error.contains("step 1\nno such image\n") && error.contains("the build failed"), "{error}");
+}
+
+#[test]
 fn project_that_needs_private_networks_is_refused_at_once_with_the_remedy() {
     require!(root);
     let project = Project::new(&[("skein.toml", PROJECT), ("cache.toml", REDIS), ("web.toml", SITE)]);
