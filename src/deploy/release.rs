@@ -196,6 +196,7 @@ fn machine_check(config: &MachineConfig, check: &Value) -> MachineConfig {
     if let Some(image) = check["image"].as_str().filter(|image| !image.is_empty()) {
         image.clone_into(&mut config.image);
         config.metadata.remove(skein_model::machine::DIRECTORY_KEY);
+        config.metadata.remove(skein_machine::privileged::USER_KEY);
     }
     config
 }
