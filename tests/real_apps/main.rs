@@ -11,6 +11,7 @@ mod install;
 mod support;
 
 mod judge;
+mod launch;
 mod project;
 
 use crate::judge::{Table, check_verdicts};
