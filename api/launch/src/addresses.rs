@@ -71,6 +71,8 @@ pub(crate) struct Address {
     /// The position of the host in the text.
     pub(crate) host: Range<usize>,
     pub(crate) port: Option<u16>,
+    /// Whether it is part of a URL with `http://`.
+    pub(crate) is_http: bool,
     /// Whether it is that of a database, a queue or a mail server.
     pub(crate) is_data: bool,
 }
@@ -162,8 +164,7 @@ fn url(name: &str, text: &str, at: usize, found: &mut Vec<Address>) -> Range<usi
         // In a list of URLs, the last piece is the scheme of the next one.
         let is_scheme = text[piece.end..].starts_with("://");
         if let Some((host, port)) = host_and_port(text, piece).filter(|_| !is_scheme) {
-            let port = port.or((scheme == "http").then_some(80));
-            found.push(Address { host, port, is_data });
+            found.push(Address { host, port, is_http: scheme == "http", is_data });
         }
     }
 
@@ -198,7 +199,12 @@ fn bare(text: &str, word: Range<usize>, is_named_host: bool, is_data: bool) -> O
     let has_data_port = port.is_some_and(|port| DATA_PORTS.contains(&port));
     // A name with a dot and a port is an address under any variable, and `user:1234` is not.
     let is_certain = is_named_host || name.contains('.');
-    Some(Address { host, port, is_data: is_managed || has_data_port || (is_data && is_certain) })
+    Some(Address {
+        host,
+        port,
+        is_http: false,
+        is_data: is_managed || has_data_port || (is_data && is_certain),
+    })
 }
 
 fn host_and_port(text: &str, range: Range<usize>) -> Option<(Range<usize>, Option<u16>)> {

@@ -56,9 +56,10 @@ pub(crate) fn apps(
 
     let callers = apps.values().filter(|app| app.known.is_none()).count();
     for (name, app) in &mut apps {
-        let own_calls = calls.iter().filter(|call| call.app == app.name);
+        let mut own_calls = calls.iter().filter(|call| call.app == app.name);
         let called = ports::Called {
-            ports: own_calls.filter_map(|call| call.port).collect(),
+            ports: own_calls.clone().filter_map(|call| call.port).collect(),
+            by_http: own_calls.any(|call| call.is_http),
             is_dependency: compose.services.values().any(|other| other.depends_on.contains_key(*name)),
             has_other_callers: callers > 1,
         };

@@ -8,7 +8,7 @@ use crate::notes::{NoteKind, Notes};
 
 /// Takes the place of a withheld host. It never resolves (RFC 6761, section 6.4). The variable stays set, so that no
 /// dotenv library fills it in again.
-pub(crate) const WITHHELD: &str = "withheld.invalid";
+const WITHHELD: &str = "withheld.invalid";
 
 /// The hosts that the project's apps may reach.
 #[derive(Debug)]
@@ -54,7 +54,7 @@ impl Hosts {
         for address in addresses::find(name, value) {
             let host = &value[address.host.clone()];
             let replacement = match self.app(host) {
-                Some(app) if !host.eq_ignore_ascii_case(app) && !host.ends_with(".flycast") => {
+                Some(app) if is_other_name(host, app) => {
                     notes.add(
                         NoteKind::Guessed,
                         subject,
@@ -101,4 +101,9 @@ impl Hosts {
             || host.ends_with(".localhost");
         !is_local && self.app(&host).is_none() && !self.allowed.contains(&host)
     }
+}
+
+/// Whether a host that means an app is not one of the names that the app has in the cluster.
+pub(crate) fn is_other_name(host: &str, app: &str) -> bool {
+    !host.trim_end_matches(".flycast").eq_ignore_ascii_case(app)
 }

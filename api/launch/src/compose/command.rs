@@ -77,9 +77,12 @@ pub(super) fn translate(translation: &mut Translation<'_>, dockerfile: &Dockerfi
 
 fn read(translation: &mut Translation<'_>, key: &str, resolved: Option<&[String]>) -> Vec<Word> {
     let written = &translation.written()[key];
-    let own_words: Vec<String> = match written {
-        Value::Array(items) => items.iter().filter_map(variables::text).collect(),
-        line => variables::text(line).and_then(|line| fly_toml::split_words(&line).ok()).unwrap_or_default(),
+    let own_words: Vec<String> = match written.as_array() {
+        Some(items) => items.iter().filter_map(variables::text).collect(),
+        // A line that can't be split leaves no word public.
+        None => {
+            variables::text(written).and_then(|line| fly_toml::split_words(&line).ok()).unwrap_or_default()
+        }
     };
     let has_variables = written.is_null() || written.to_string().replace("$$", "").contains('$');
 

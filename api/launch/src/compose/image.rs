@@ -125,7 +125,7 @@ pub(super) fn finish(translation: &mut Translation<'_>, base: Base, mounted: &Mo
     };
     for Copied { source, target } in &copies {
         let text = format!(
-            "the image gets a copy of {} at {}; deploy again after a change",
+            "the image gets a copy of {} at {}; changes need a deploy, and writes do not last",
             shown(source),
             target.display()
         );
@@ -156,7 +156,7 @@ fn scan_proxy_configuration(translation: &mut Translation<'_>, base: &Base) {
         && is_proxy
     {
         for name in
-            names.iter().filter(|name| [".conf", ".cfg", "Caddyfile"].iter().any(|part| name.contains(part)))
+            names.iter().filter(|name| ["conf", ".cfg", "Caddyfile"].iter().any(|part| name.contains(part)))
         {
             translation.scan(&context.join(name));
         }

@@ -286,6 +286,14 @@ impl Mounts<'_, '_> {
             return self.copy(source, target);
         }
         self.file_bytes = bytes;
+        if files.iter().all(|file| file.source != source) {
+            let text = format!(
+                "gets today's files of {} at {}; writes there do not last",
+                shown(&source),
+                target.display()
+            );
+            self.translation.note(NoteKind::Guessed, text);
+        }
         for file in files {
             if is_env_file(&file.source) {
                 self.env_file(&file)?;

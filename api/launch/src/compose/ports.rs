@@ -20,6 +20,8 @@ const MAX_PORTS: usize = 8;
 pub(super) struct Called {
     /// The ports that their variables, commands and files name.
     pub(super) ports: BTreeSet<u16>,
+    /// Whether one of them names it in a URL with `http://`.
+    pub(super) by_http: bool,
     pub(super) is_dependency: bool,
     /// Whether the project has more than one service that is no known server.
     pub(super) has_other_callers: bool,
@@ -67,6 +69,10 @@ pub(super) fn assign(app: &mut App, service: &Service, called: &Called, notes: &
     } else {
         ports.extend(&called.ports);
         ports.extend(declared.iter().filter(|port| !DEBUG_PORTS.contains(port)));
+        // A URL without a port is a weak hint: in nginx, it can name an upstream that has its own port.
+        if ports.is_empty() && called.by_http {
+            ports.insert(80);
+        }
         if ports.is_empty() && called.is_dependency {
             let text =
                 "declares no port. If it listens only on IPv4, others reach it once `expose` names the port";

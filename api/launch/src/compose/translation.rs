@@ -8,7 +8,7 @@ use super::model::{Compose, Service};
 use crate::addresses;
 use crate::app::App;
 use crate::error::Error;
-use crate::hosts::Hosts;
+use crate::hosts::{Hosts, is_other_name};
 use crate::notes::{NoteKind, Notes};
 use crate::project::{Project, shown};
 
@@ -16,6 +16,7 @@ use crate::project::{Project, shown};
 pub(super) struct Call {
     pub(super) app: String,
     pub(super) port: Option<u16>,
+    pub(super) is_http: bool,
 }
 
 pub(super) struct Translation<'a> {
@@ -53,7 +54,11 @@ impl<'a> Translation<'a> {
     pub(super) fn record_calls(&mut self, name: &str, value: &str) {
         for address in addresses::find(name, value) {
             let app = self.hosts.app(&value[address.host]);
-            self.calls.extend(app.map(|app| Call { app: app.to_owned(), port: address.port }));
+            self.calls.extend(app.map(|app| Call {
+                app: app.to_owned(),
+                port: address.port,
+                is_http: address.is_http,
+            }));
         }
     }
 
@@ -74,7 +79,7 @@ impl<'a> Translation<'a> {
                 self.note(NoteKind::Edit, text);
             }
             for host in addresses::find("", line).into_iter().map(|address| &line[address.host]) {
-                if let Some(app) = hosts.app(host).filter(|app| !app.eq_ignore_ascii_case(host)) {
+                if let Some(app) = hosts.app(host).filter(|app| is_other_name(host, app)) {
                     self.note(NoteKind::Edit, format!("replace the host {host} by {app} in {file}"));
                 }
             }

@@ -136,9 +136,9 @@ fn mounts_without_a_translation_are_named() {
 fn configuration_that_a_proxy_is_built_with_gives_ports() {
     let files = Files::new(&[
         ("proxy/Dockerfile", "FROM nginx\nENTRYPOINT []"),
-        ("proxy/site.conf", "server api:5000;"),
+        ("proxy/site.conf", "server api:5000;\nproxy_pass http://api;"),
     ]);
     let launch =
         files.services(json!({"api": {"image": "a"}, "proxy": {"build": {"context": "/src/shop/proxy"}}}));
-    assert_eq!(launch.toml("fly.api.toml")["services"][0]["internal_port"], 5000);
+    launch.expect_note(NoteKind::Found, "private at api:5000");
 }
