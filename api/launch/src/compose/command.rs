@@ -1,7 +1,5 @@
 //! Translates what a service runs: `command`, `entrypoint`, `user` and `restart`.
 
-use serde_json::Value;
-
 use super::translation::Translation;
 use super::variables;
 use crate::app::Role;
