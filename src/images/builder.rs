@@ -63,6 +63,17 @@ struct Builder {
 }
 
 impl Build {
+    /// The same build, which no longer depends on how its paths were written.
+    pub(super) fn with_real_paths(&self) -> anyhow::Result<Self> {
+        let real = |path: &Path| path.canonicalize().with_context(|| format!("find {}", path.display()));
+        Ok(Self {
+            context: real(&self.context)?,
+            dockerfile: real(&self.dockerfile)?,
+            ignore_file: self.ignore_file.as_deref().map(real).transpose()?,
+            ..self.clone()
+        })
+    }
+
     /// Returns the path of an archive in the directory `output`. The builder shows its own progress on stderr.
     pub(super) async fn run(&self, output: &Path, architecture: &str) -> anyhow::Result<PathBuf> {
         let builder = Builder::find().await?;

@@ -94,7 +94,8 @@ impl ReadyImage {
         let mut parts = Vec::new();
         let mut outputs = Vec::new();
         for architecture in architectures {
-            let entry = cache.map(|cache| cache.entry(&(build, &architecture))).transpose()?;
+            let entry =
+                cache.map(|cache| cache.entry(&(build.with_real_paths()?, &architecture))).transpose()?;
             if let Some(image) = cached(entry.as_ref(), &architecture).await? {
                 parts.push((architecture, image));
                 continue;

@@ -176,7 +176,7 @@ fn search_pulls_and_builds_each_image_once() {
     fs::create_dir(root.join("tmp")).unwrap();
 
     let mut explore =
-        project.command(User::Root, "chaos explore skein.toml --faults deploy --random 0 --json");
+        project.command(User::Root, "chaos explore ../project/skein.toml --faults deploy --random 0 --json");
     explore.args(["--registry-mirror", &format!("http://{}", registry.host)]);
     explore.env("SKEIN_BUILDER", root.join("docker")).env("TMPDIR", root.join("tmp"));
     let result = run(&mut explore, COMMAND_TIMEOUT * 4);

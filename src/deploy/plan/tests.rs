@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use fly_toml::{AppConfig, Format};
-use skein_api_types::ips::IpJson;
+use fly_toml::{Addresses, AppConfig, Format};
+use skein_api_types::ips::{self, IpJson};
 use skein_api_types::releases::{Deployment, Group, Options, Strategy};
 use skein_app_config::load;
 use skein_model::machine::{ImageRef, MachineJson, MachineState};
@@ -14,7 +14,7 @@ use skein_releases::plan::Step;
 
 use super::{
     Configs, Project, addresses_to_allocate, check_addresses, check_flycast, configs, is_udp_without_ipv4,
-    private_addresses,
+    new_addresses, private_addresses,
 };
 use crate::deploy::preview::Preview;
 
