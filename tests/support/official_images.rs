@@ -51,11 +51,15 @@ pub(crate) fn add_postgres(layout: &mut Layout) {
         .symlink("var/run", "/run")
         .entry("run/postgresql", EntryType::Directory, (0o3777, DATABASE_ID), b"");
 
+    let sample = data[0].join("postgresql.conf.sample");
+    let settings = fs::read_to_string(&sample).unwrap() + "listen_addresses = '*'\n";
+    let settings = Layer::new().file(&sample.to_str().unwrap()[1..], settings);
+
     let process = json!({
         "Entrypoint": ["docker-entrypoint.sh"], "Cmd": ["postgres"], "StopSignal": "SIGINT",
         "Env": [format!("PATH={PATH}:{}/bin", home.display()), "PGDATA=/var/lib/postgresql/data", "LANG=C.utf8"],
     });
-    layout.add("17", process, &[&Layer::busybox().bytes(), &layer.bytes()]);
+    layout.add("17", process, &[&Layer::busybox().bytes(), &layer.bytes(), &settings.bytes()]);
 }
 
 pub(crate) fn add_redis(layout: &mut Layout) {

@@ -18,7 +18,6 @@ if [ ! -s "$PGDATA/PG_VERSION" ]; then
   # The password comes through /dev/fd.
   initdb --username "$PGUSER" --pwfile <(echo "${POSTGRES_PASSWORD:?a new database needs a password}") "${options[@]}"
   echo "host all all all scram-sha-256" >>"$PGDATA/pg_hba.conf"
-  echo "listen_addresses = '*'" >>"$PGDATA/postgresql.conf"
 
   # This first server has only a Unix socket, so no client sees the database before its scripts have run.
   pg_ctl start --wait --options "-c listen_addresses="
