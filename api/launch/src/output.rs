@@ -8,15 +8,13 @@ pub(crate) mod secrets;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
+pub(crate) use self::config::MARK;
+pub use self::scenario::SCENARIO;
 use crate::app::{App, Dockerfile, Origin, Role};
 use crate::error::Error;
 use crate::notes::{NoteKind, Notes};
 use crate::project::{Project, shown};
 
-/// The file of the scenario that names all apps.
-pub const SCENARIO: &str = "skein.toml";
-/// The first line of each `fly.toml` that is written. A file without it is the user's, and is never replaced.
-pub(crate) const MARK: &str = "# Written by `skein launch`. Edit it as you like.";
 const REGIONS: [&str; 3] = ["iad", "lhr", "nrt"];
 
 /// A file to write. It has no `Debug` output, because it can contain secrets.

@@ -5,10 +5,12 @@ use std::collections::BTreeMap;
 use data_encoding::BASE64;
 use skein_model::sixpn::NAMESERVER;
 
-use super::MARK;
 use super::quoting::{command_line, list, string};
 use crate::app::{App, Content, Dockerfile, Origin, Role};
 use crate::project::{relative, shown};
+
+/// The first line of each `fly.toml` that is written. A file without it is the user's, and is never replaced.
+pub(crate) const MARK: &str = "# Written by `skein launch`. Edit it as you like.";
 
 pub(super) fn dockerfile_name(app: &App) -> String {
     format!("fly.{}.Dockerfile", app.name)

@@ -8,6 +8,8 @@ use crate::app::{App, Role};
 use crate::notes::{NoteKind, Notes};
 use crate::project::shown;
 
+/// The file of the scenario that names all apps.
+pub const SCENARIO: &str = "skein.toml";
 const SCENARIO_HEAD: &str = "\
 # `skein up skein.toml` deploys these apps in this order.
 # `skein chaos explore skein.toml` searches for faults that break them.
@@ -34,18 +36,14 @@ pub(super) fn text(
 
     // Among equals the last one wins, which depends on the others as a reverse proxy does.
     let Some(web) = apps.iter().filter(|app| app.role == Role::Web).max_by_key(|app| app.prominence()) else {
-        notes.add(
-            NoteKind::LeftOut,
-            super::SCENARIO,
-            "has no load, because no app serves HTTP to the public",
-        );
+        notes.add(NoteKind::LeftOut, SCENARIO, "has no load, because no app serves HTTP to the public");
         return text;
     };
     let app = string(&web.name);
     let path = web.load_path.unwrap_or("/");
     let guess =
         format!("the load sends `GET {path}` to {}; change `path` if that is no page of it", web.name);
-    notes.add(NoteKind::Guessed, super::SCENARIO, guess);
+    notes.add(NoteKind::Guessed, SCENARIO, guess);
     text + &format!(
         r#"
 [[load]]
