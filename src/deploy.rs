@@ -170,7 +170,7 @@ async fn plan_and_deploy(client: &Client, deploy: Deploy) -> anyhow::Result<Outc
         && inventory.missing.machines.is_empty();
     let wanted = match file.skein.addresses.unwrap_or_default() {
         Addresses::Public if deploy.flycast => Addresses::Private,
-        stated => stated,
+        stated @ (Addresses::Public | Addresses::Private | Addresses::Both) => stated,
     };
     let new_addresses = plan_addresses(client, &app, &contents.configs, wanted, is_first_deploy).await?;
 

@@ -31,7 +31,7 @@ impl ImageCache {
     /// `key` is everything that decides the content of the image.
     pub(super) fn entry(&self, key: &impl Serialize) -> anyhow::Result<CacheEntry> {
         let key = serde_json::to_vec(key).context("name the image in the cache")?;
-        Ok(CacheEntry(self.directory.join(digest_of(&key).hex().to_string())))
+        Ok(CacheEntry(self.directory.join(digest_of(&key).hex())))
     }
 }
 
