@@ -12,8 +12,8 @@ mod restart;
 use std::collections::BTreeMap;
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use ractor::ActorRef;
@@ -35,6 +35,7 @@ use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpStream;
 use tokio::runtime::Handle;
 use tokio::sync::{Mutex, OnceCell};
+use tokio_util::sync::DropGuard;
 
 use crate::client::accept::{AcceptTask, PublicAddress};
 use crate::client::config_wait;
@@ -98,6 +99,8 @@ struct EdgeParts {
 #[derive(Debug, Default)]
 struct Listeners {
     open: BTreeMap<ListenerKey, ListenerHandle>,
+    /// The ports of the listeners [`ListenerKey::WithProxyHeader`], by their public addresses.
+    inner_ports: BTreeMap<SocketAddr, Weak<TcpPort>>,
     is_shutting_down: bool,
 }
 
@@ -193,6 +196,8 @@ impl Edge {
         let socket = listen(bind).map_err(bind_error)?;
         let bound = socket.local_addr().map_err(bind_error)?;
         let port = self.tcp_port(PublicAddress::Fixed(public), socket, true);
+        listeners.inner_ports.retain(|_, port| port.strong_count() > 0);
+        listeners.inner_ports.insert(public, Arc::downgrade(&port));
         self.start_listener(&mut listeners, key, port, bound).await?;
         tracing::info!(%public, %bound, "listening for connections with a PROXY header");
         Ok(bound)
@@ -262,18 +267,37 @@ impl Edge {
     /// [`io::ErrorKind::ConnectionRefused`] if no app serves that port at the address, and any error of the
     /// operating system.
     pub async fn connect(&self, client: SocketAddr, public: SocketAddr) -> io::Result<TcpStream> {
-        let state = &self.0.state;
-        self.until_accepting().await;
-        let is_pending = |cluster_view: &ClusterView| config_wait::is_service_pending(cluster_view, public);
-        let cluster_view = config_wait::wait_while(state, is_pending).await;
-        if hosts::port_handlers(&cluster_view, public).is_none() {
-            return Err(io::ErrorKind::ConnectionRefused.into());
-        }
-        let listener = self.map_with_proxy_header(public).await.map_err(io::Error::other)?;
-        let mut stream = TcpStream::connect(listener).await?;
+        let mut stream = TcpStream::connect(self.open_inner_port(public).await?).await?;
         let proxied = ProxiedAddresses { source: client, destination: public };
         stream.write_all(&proxy_header::write(Version::V2, Some(proxied))).await?;
         Ok(stream)
+    }
+
+    /// As [`Self::connect`], for a caller that has the client's own socket. That saves the copies of all bytes. The
+    /// returned function takes the non-blocking socket, and a guard that is dropped when the edge is done with it.
+    ///
+    /// # Errors
+    /// As [`Self::connect`].
+    pub async fn expect_socket(
+        &self,
+        client: SocketAddr,
+        public: SocketAddr,
+    ) -> io::Result<impl FnOnce(std::net::TcpStream, DropGuard) + Send + use<>> {
+        self.open_inner_port(public).await?;
+        let port = self.0.listeners.lock().await.inner_ports.get(&public).and_then(Weak::upgrade);
+        let port = port.ok_or(io::ErrorKind::ConnectionRefused)?;
+        Ok(move |socket, lender| port.serve_lent(socket, client, lender))
+    }
+
+    /// Opens the listener at which programs inside the cluster reach a public address, and returns its own address.
+    async fn open_inner_port(&self, public: SocketAddr) -> io::Result<SocketAddr> {
+        self.until_accepting().await;
+        let is_pending = |cluster_view: &ClusterView| config_wait::is_service_pending(cluster_view, public);
+        let cluster_view = config_wait::wait_while(&self.0.state, is_pending).await;
+        if hosts::port_handlers(&cluster_view, public).is_none() {
+            return Err(io::ErrorKind::ConnectionRefused.into());
+        }
+        self.map_with_proxy_header(public).await.map_err(io::Error::other)
     }
 
     fn listen_kept(&self, bind: SocketAddr) -> io::Result<std::net::TcpListener> {
@@ -285,7 +309,7 @@ impl Edge {
         public: PublicAddress,
         socket: std::net::TcpListener,
         has_proxy_header: bool,
-    ) -> Arc<dyn Port> {
+    ) -> Arc<TcpPort> {
         let state = &self.0.state;
         let runtimes = match state.config.cores.as_slice() {
             [] => vec![Handle::current()],

@@ -24,7 +24,7 @@ use skein_model::wire::OutboundDatagrams;
 use skein_model::{MachineId, NodeNumber, relay, sixpn};
 use skein_splice::Stream;
 use skein_supervise::TaskGroup;
-use skein_wireguard::{OutboundFlow, OutsideNetwork, UdpFlow};
+use skein_wireguard::{OutboundFlow, OutsideNetwork, SocketServer, UdpFlow};
 use tokio::io::DuplexStream;
 
 use super::egress::Egress;
@@ -80,6 +80,12 @@ impl Proximity for PacketProximity<'_> {
     }
 }
 
+/// The address at which servers see a caller. A Machine's IPv4 address is the same in every Machine, so its unique IPv6
+/// address is used.
+fn client_address(flow: OutboundFlow) -> SocketAddr {
+    SocketAddr::new(flow.caller.address().into(), flow.addresses.from.port())
+}
+
 impl OutsideNetwork for OutsideConnector {
     fn cluster_view(&self) -> Arc<ClusterView> {
         self.reader.load()
@@ -114,6 +120,16 @@ impl OutsideNetwork for OutsideConnector {
     fn connect(&self, flow: OutboundFlow) -> BoxFuture<'static, io::Result<Box<dyn Stream>>> {
         let this = self.clone();
         Box::pin(async move { this.open_connection(flow).await })
+    }
+
+    fn connect_socket(&self, flow: OutboundFlow) -> Option<BoxFuture<'static, io::Result<SocketServer>>> {
+        if !self.leads_to_edge(flow) {
+            return None;
+        }
+        let edge = self.servers.get()?.edge.clone();
+        Some(Box::pin(async move {
+            Ok(Box::new(edge.expect_socket(client_address(flow), flow.addresses.to).await?) as SocketServer)
+        }))
     }
 
     fn permits_source(&self, machine: PrivateAddress, source: IpAddr) -> bool {
@@ -189,13 +205,20 @@ impl OutsideConnector {
         self.local.load().values().find(has_address).cloned()
     }
 
-    async fn open_connection(
-        &self,
-        OutboundFlow { caller, addresses }: OutboundFlow,
-    ) -> io::Result<Box<dyn Stream>> {
-        let to = addresses.to;
-        // The Machine's IPv4 address is the same in every Machine, so its unique IPv6 address is used.
-        let from = SocketAddr::new(caller.address().into(), addresses.from.port());
+    /// Whether the destination is a Flycast address of the caller's network, or a public address of an app.
+    fn leads_to_edge(&self, OutboundFlow { caller, addresses }: OutboundFlow) -> bool {
+        let to = addresses.to.ip();
+        let cluster_store = &self.reader.load().cluster_store;
+        match sixpn::private_address(to) {
+            Some(_) => cluster_store.flycast_at(to).is_some_and(|address| address.network == caller.network),
+            None => cluster_store.is_proxied_at(self.own, to),
+        }
+    }
+
+    async fn open_connection(&self, flow: OutboundFlow) -> io::Result<Box<dyn Stream>> {
+        let caller = flow.caller;
+        let from = client_address(flow);
+        let to = flow.addresses.to;
         if to.ip() == sixpn::NAMESERVER || to.ip() == sixpn::server(caller.network) {
             return match to.port() {
                 DNS_PORT => Ok(Box::new(self.serve_dns(caller))),
@@ -204,8 +227,7 @@ impl OutsideConnector {
                 _ => Err(io::ErrorKind::ConnectionRefused.into()),
             };
         }
-        let cluster_store = Arc::clone(&self.reader.load().cluster_store);
-        if cluster_store.flycast_at(to.ip()).is_some_and(|address| address.network == caller.network) {
+        if self.leads_to_edge(flow) {
             return Ok(Box::new(self.servers()?.edge.connect(from, to).await?));
         }
         if let Some(destination) = self.private_destination(to) {
@@ -216,9 +238,6 @@ impl OutsideConnector {
                 }
                 None => Box::new(machine.upstream.connect(to.into()).await?),
             });
-        }
-        if cluster_store.is_proxied_at(self.own, to.ip()) {
-            return Ok(Box::new(self.servers()?.edge.connect(from, to).await?));
         }
         Ok(self.egress.connect(self.egress_machine(caller)?, to).await?.stream)
     }

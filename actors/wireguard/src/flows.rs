@@ -6,6 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
+use skein_cluster::BoxFuture;
 use skein_descriptors::DescriptorShortage;
 use skein_model::policy::Transport;
 use skein_model::sixpn::{FlowAddresses, PrivateAddress};
@@ -21,7 +22,7 @@ use crate::faults::AppFaults;
 use crate::flow_table::{FlowDelivery, FlowEntry, FlowTable, Protocol};
 use crate::kernel::{self, Connection, KeptConnection, KernelTcp, TcpNamespace};
 use crate::outcome::Outcome;
-use crate::outside::{OutboundFlow, OutsideNetwork, UdpEvent, UdpFlow};
+use crate::outside::{OutboundFlow, OutsideNetwork, SocketServer, UdpEvent, UdpFlow};
 use crate::packets::reply;
 use crate::policies::Policies;
 use crate::stack::{self, Opening};
@@ -43,6 +44,12 @@ const MAX_WIDE_CONNECTIONS: usize = 32;
 /// Waits until the table has ended a flow in the namespace. Only repeated SYNs from before its handshake are queued.
 async fn until_ended(mut packets: mpsc::Receiver<Vec<u8>>) {
     while packets.recv().await.is_some() {}
+}
+
+/// What continues the connection of a client.
+enum Server {
+    Stream(Box<dyn Stream>),
+    Socket(Arc<KernelTcp>, SocketServer),
 }
 
 /// Opens flows. Clones share them.
@@ -174,13 +181,18 @@ impl Flows {
         };
 
         let flow = OutboundFlow { caller: client, addresses };
-        let connecting = self.outside.connect(flow);
+        let connecting = self.connect_server(flow);
         let this = self.clone();
         self.runtime.spawn(async move {
             let _share = share;
             let connected = timeout(CONNECT_TIMEOUT, connecting).await;
             let carried = match connected.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
-                Ok(server) => this.carry(flow, &first, (entry, packets), server).await,
+                Ok(Server::Stream(server)) => this.carry(flow, &first, (entry, packets), server).await,
+                // The client repeats its SYN, and the next process of this node gets it.
+                Ok(Server::Socket(..)) if this.is_closed() => Err(io::ErrorKind::ConnectionAborted.into()),
+                Ok(Server::Socket(kernel, server)) => {
+                    this.track(entry, kernel::lend(&kernel, flow, &first, server, until_ended(packets))).await
+                }
                 Err(error) => Err(this.refuse(client, &first, error)),
             };
             if let Err(error) = carried {
@@ -188,6 +200,16 @@ impl Flows {
             }
         });
         true
+    }
+
+    fn connect_server(&self, flow: OutboundFlow) -> BoxFuture<'static, io::Result<Server>> {
+        if let Some(kernel) = self.kernel.clone()
+            && let Some(connecting) = self.outside.connect_socket(flow)
+        {
+            return Box::pin(async { Ok(Server::Socket(kernel, connecting.await?)) });
+        }
+        let connecting = self.outside.connect(flow);
+        Box::pin(async { connecting.await.map(Server::Stream) })
     }
 
     /// Tells a client why the connection that it began with the packet `first` was not opened. Returns `error`.

@@ -10,6 +10,6 @@ pub mod layout;
 mod namespace;
 mod translations;
 
-pub(crate) use connection::{Connection, carry};
+pub(crate) use connection::{Connection, carry, lend};
 pub use kept::{KeptConnection, TcpNamespace};
 pub(crate) use namespace::KernelTcp;

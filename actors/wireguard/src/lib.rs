@@ -48,7 +48,7 @@ pub use endpoints::{MeshSecret, TunnelEndpoint, TunnelRemote};
 pub use hub::{HUB_DEVICE, HubNamespace, Namespaces};
 pub use kernel::{KeptConnection, TcpNamespace, layout};
 pub use mesh::Mesh;
-pub use outside::{OutboundFlow, OutsideNetwork, UdpEvent, UdpFlow};
+pub use outside::{OutboundFlow, OutsideNetwork, SocketServer, UdpEvent, UdpFlow};
 pub use peers::{NodePeer, Peer};
 pub use policies::Filters;
 pub use router::{KernelPaths, PacketRouter};

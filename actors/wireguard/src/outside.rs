@@ -11,6 +11,7 @@ use skein_model::cluster_view::ClusterView;
 use skein_model::sixpn::{FlowAddresses, PrivateAddress};
 use skein_model::udp::ServiceDatagram;
 use skein_splice::Stream;
+use tokio_util::sync::DropGuard;
 
 /// A TCP connection or UDP flow out of a private network.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -20,6 +21,9 @@ pub struct OutboundFlow {
     /// The source address of its packets, and their destination.
     pub addresses: FlowAddresses,
 }
+
+/// Serves a client on its own socket, which is non-blocking. It drops the guard when it has dropped the socket.
+pub type SocketServer = Box<dyn FnOnce(std::net::TcpStream, DropGuard) + Send>;
 
 /// The outer end of a UDP flow.
 pub trait UdpFlow: Send {
@@ -76,6 +80,10 @@ pub trait OutsideNetwork: Send + Sync {
     /// For [`io::ErrorKind::ConnectionRefused`] the caller gets a TCP reset, and for other errors an ICMP message
     /// that the destination is unreachable.
     fn connect(&self, flow: OutboundFlow) -> BoxFuture<'static, io::Result<Box<dyn Stream>>>;
+
+    /// Takes the place of [`Self::connect`] if the connection leads to this node's edge, and the client has a socket of the
+    /// kernel. `None` for any other destination.
+    fn connect_socket(&self, flow: OutboundFlow) -> Option<BoxFuture<'static, io::Result<SocketServer>>>;
 
     /// Whether a Machine of this node may go on with a connection to another host from this address of the node.
     fn permits_source(&self, machine: PrivateAddress, source: IpAddr) -> bool;

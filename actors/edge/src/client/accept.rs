@@ -16,7 +16,7 @@ use skein_model::service::HandlerChain;
 use skein_splice::Stream;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
-use tokio_util::sync::CancellationToken;
+use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::client::host_guard::HostGuard;
 use crate::client::limit::{Permit, PortLimit};
@@ -85,8 +85,7 @@ async fn open(
     permit: &mut Permit,
 ) -> Option<BoxFuture<'static, ()>> {
     let force_close = &connections.force_close;
-    if has_proxy_header || proxy_header::is_balancer(&state.config.proxy_protocol_from, addresses.client.ip())
-    {
+    if has_proxy_header {
         // Boxed: this future is large, and most connections do not need it.
         let resolving = Box::pin(proxy_header::read_client_address(&state, addresses, &mut stream));
         addresses = force_close.run_until_cancelled(resolving).await??;
@@ -236,6 +235,12 @@ pub(crate) async fn accept(task: AcceptTask, socket: TcpListener, closing: Cance
     }
 }
 
+/// Serves a connection that another part of the node has accepted. `lender` is dropped when it has ended.
+pub(crate) fn serve_lent(task: AcceptTask, stream: TcpStream, client: SocketAddr, lender: DropGuard) {
+    let connections = Arc::clone(&task.handler.borrow());
+    Acceptor { task, connections, last_decision: None }.handle(stream, client, Some(lender));
+}
+
 /// Accepts a connection that the kernel has already established. Returns `None` if there is none, or if another
 /// core has shut the socket down.
 fn accept_established(
@@ -297,7 +302,7 @@ impl Acceptor {
                 accepted = socket.accept() => accepted,
             };
             match accepted {
-                Ok((stream, client)) => self.handle(stream, client),
+                Ok((stream, client)) => self.handle(stream, client, None),
                 // Another core may have shut the socket down.
                 Err(_) if closing.is_cancelled() => return,
                 Err(error) => {
@@ -313,7 +318,7 @@ impl Acceptor {
         let socket = socket.into_std()?;
         while let Some((stream, client)) = accept_established(&socket)? {
             stream.set_nonblocking(true)?;
-            self.handle(TcpStream::from_std(stream)?, client);
+            self.handle(TcpStream::from_std(stream)?, client, None);
         }
         // Shut the socket down: other descriptors of it are open, so closing this one would not stop the
         // kernel from accepting connections.
@@ -324,7 +329,7 @@ impl Acceptor {
         }
     }
 
-    fn handle(&mut self, stream: TcpStream, client: SocketAddr) {
+    fn handle(&mut self, stream: TcpStream, client: SocketAddr, lender: Option<DropGuard>) {
         let AcceptTask { state, public, has_proxy_header, limit, .. } = &self.task;
         let cluster_view = state.reader.load();
         // With a PROXY header, the client connected to a port of the header's sender, not to a mapped port of
@@ -361,13 +366,18 @@ impl Acceptor {
                 return state.metrics.count_closed_at_once();
             }
         }
-        let Some(permit) = limit.admit(client.ip(), lacks_descriptors, state.now_ms()) else {
+        let Some(mut permit) = limit.admit(client.ip(), lacks_descriptors, state.now_ms()) else {
             return state.metrics.count_closed_at_once();
         };
+        // A lent socket comes from the client itself, which must not name another one.
+        let has_proxy_header = lender.is_none()
+            && (*has_proxy_header
+                || proxy_header::is_balancer(&state.config.proxy_protocol_from, client.ip()));
+        permit.lender = lender;
         let accepted = Accepted {
             addresses: ClientAddresses { client, public, has_no_client: false, is_mapped },
             stream,
-            has_proxy_header: *has_proxy_header,
+            has_proxy_header,
             permit,
         };
         match decision {

@@ -10,6 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use skein_cluster::BoxFuture;
 use skein_model::tls::limit::client_key;
 use tokio::task::AbortHandle;
+use tokio_util::sync::DropGuard;
 
 use crate::client::connection::Connection;
 use crate::client::port_connections::{Activity, ClientKey, PortConnections};
@@ -145,7 +146,7 @@ impl PortLimit {
         if let Some(task) = displaced.as_ref().and_then(|displaced| displaced.task.get()) {
             task.abort();
         }
-        Some(Permit { limit: self.clone(), client, number, connection })
+        Some(Permit { limit: self.clone(), client, number, connection, lender: None })
     }
 }
 
@@ -156,6 +157,8 @@ pub(crate) struct Permit {
     client: ClientKey,
     number: u64,
     pub(crate) connection: Arc<OpenConnection>,
+    /// Tells the part of the node that has lent the socket when the connection has ended.
+    pub(crate) lender: Option<DropGuard>,
 }
 
 impl Permit {

@@ -5,11 +5,11 @@ use std::net::{Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 
 use skein_cluster::BoxFuture;
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Handle;
-use tokio_util::sync::CancellationToken;
+use tokio_util::sync::{CancellationToken, DropGuard};
 
-use crate::client::accept::{AcceptTask, accept};
+use crate::client::accept::{AcceptTask, accept, serve_lent};
 use crate::client::limit::PortLimit;
 use crate::edge::listener::Port;
 use crate::udp::UdpServices;
@@ -22,6 +22,20 @@ pub(super) struct TcpPort {
     pub(super) socket: std::net::TcpListener,
     pub(super) threads: Vec<(Handle, AcceptTask)>,
     pub(super) limit: PortLimit,
+}
+
+impl TcpPort {
+    /// Serves the connection of `client` on one of the threads. `lender` is dropped when it has ended.
+    pub(super) fn serve_lent(&self, socket: std::net::TcpStream, client: SocketAddr, lender: DropGuard) {
+        let Some((runtime, task)) = fastrand::choice(&self.threads) else { return };
+        let task = task.clone();
+        runtime.spawn(async move {
+            match TcpStream::from_std(socket) {
+                Ok(stream) => serve_lent(task, stream, client, lender),
+                Err(error) => tracing::warn!(%client, %error, "a connection could not be accepted"),
+            }
+        });
+    }
 }
 
 impl Port for TcpPort {

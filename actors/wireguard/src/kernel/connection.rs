@@ -4,7 +4,7 @@
 use std::future::{pending, ready};
 use std::io;
 use std::mem::take;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Shutdown, SocketAddr};
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::pin::pin;
 use std::sync::Arc;
@@ -12,16 +12,18 @@ use std::time::Duration;
 
 use skein_descriptors::DescriptorShortage;
 use skein_splice::{Checkpoint, Spliced, Stream, splice_until};
+use socket2::SockRef;
 use tokio::net::TcpStream;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
 
 use super::kept::KeptConnection;
 use super::layout::Number;
 use super::namespace::KernelTcp;
 use super::translations::{Collector, Translation};
-use crate::outside::OutboundFlow;
+use crate::outside::{OutboundFlow, SocketServer};
 use crate::packets::transport::{Control, tcp_control};
 
 /// How long a client may take to complete the handshake. Linux repeats its SYN-ACK for as long.
@@ -48,6 +50,13 @@ impl Registration {
         let translation = Arc::new(translation);
         kernel.translations.insert(&translation);
         Self { kernel: Arc::clone(kernel), translation, runtime: Handle::current(), is_handed_over: false }
+    }
+
+    fn of_syn(kernel: &Arc<KernelTcp>, flow: OutboundFlow, syn: &[u8]) -> io::Result<Self> {
+        let Control::Opens { sequence } = tcp_control(syn) else {
+            return Err(io::ErrorKind::InvalidInput.into());
+        };
+        Ok(Self::new(kernel, Translation::new(flow, kernel.translations.unused_number(), sequence)))
     }
 }
 
@@ -79,11 +88,7 @@ pub(crate) async fn carry(
     ended: impl Future<Output = ()>,
 ) -> io::Result<()> {
     server.set_reset_on_drop(true);
-    let Control::Opens { sequence } = tcp_control(syn) else {
-        return Err(io::ErrorKind::InvalidInput.into());
-    };
-    let number = kernel.translations.unused_number();
-    let registration = Registration::new(kernel, Translation::new(flow, number, sequence));
+    let registration = Registration::of_syn(kernel, flow, syn)?;
     let hand_over =
         is_direct(&*server, flow.addresses.to).then(|| registration.translation.expect_hand_over());
     let mut ended = pin!(ended);
@@ -101,6 +106,66 @@ pub(crate) async fn carry(
         registration,
     };
     connection.run(ready(Ok(())), ended).await
+}
+
+/// As [`carry`], but `server` gets the client's socket itself. This function keeps a copy, by which it resets the connection
+/// or sees its last bytes delivered.
+///
+/// # Errors
+/// Why the connection was reset.
+pub(crate) async fn lend(
+    kernel: &Arc<KernelTcp>,
+    flow: OutboundFlow,
+    syn: &[u8],
+    server: SocketServer,
+    ended: impl Future<Output = ()>,
+) -> io::Result<()> {
+    let registration = Registration::of_syn(kernel, flow, syn)?;
+    let mut ended = pin!(ended);
+    let mut client = tokio::select! {
+        biased;
+        () = &mut ended => return Err(io::ErrorKind::ConnectionAborted.into()),
+        client = handshake(kernel, &registration.translation, syn) => client?,
+    };
+    client.enable_keep_alive();
+    // The runtime does not watch the copy meanwhile, so it wakes only the server.
+    let copy = client.into_std()?;
+    let lent = copy.try_clone()?;
+    SockRef::from(&copy).set_linger(None)?;
+
+    let returned = CancellationToken::new();
+    server(lent, returned.clone().drop_guard());
+    let closing = async {
+        returned.cancelled().await;
+        close(copy.try_clone()?).await
+    };
+    let result = tokio::select! {
+        biased;
+        closed = closing => closed,
+        () = ended => Err(io::ErrorKind::ConnectionAborted.into()),
+    };
+    if result.is_err() {
+        SockRef::from(&copy).set_linger(Some(Duration::ZERO))?;
+    }
+    result
+}
+
+/// Does what the server's closing of a socket would have done without the copy, and waits for the last bytes.
+///
+/// # Errors
+/// If the connection has to be reset.
+async fn close(socket: std::net::TcpStream) -> io::Result<()> {
+    let has_unread_bytes = matches!(socket.peek(&mut [0]), Ok(1..));
+    if has_unread_bytes || SockRef::from(&socket).linger()? == Some(Duration::ZERO) {
+        return Err(io::ErrorKind::ConnectionReset.into());
+    }
+    match socket.shutdown(Shutdown::Write) {
+        // Both ends have closed the connection already.
+        Err(error) if error.kind() == io::ErrorKind::NotConnected => return Ok(()),
+        result => result?,
+    }
+    deliver_last_bytes(&mut TcpStream::from_std(socket)?).await;
+    Ok(())
 }
 
 /// Whether a stream is a socket that is connected to the very address that the client has called. Any other one leads
