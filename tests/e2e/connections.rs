@@ -330,3 +330,27 @@ fn short_connections_leave_no_descriptors_and_no_entries() {
         if left.0 == 0.0 && left.1 < 20.0 { Ok(()) } else { Err(left) }
     });
 }
+
+#[test]
+fn machine_cannot_name_another_client_even_if_its_address_is_that_of_a_balancer() {
+    require!(root);
+    let cluster = Cluster::up_as_user(User::Root, &["--regions", "iad"]);
+    let file = cluster.data_dir("iad-1").join("node.toml");
+    fs::write(&file, format!("proxy_protocol_from = ['fdaa::/16']\n{}", fs::read_to_string(&file).unwrap()))
+        .unwrap();
+    cluster.skein(&["node", "restart", "iad-1"]).expect_success();
+    cluster.skein(&["ips", "allocate-v6", "-a", "hello", "--private"]).expect_success();
+    let caller = cluster.machines_in("hello", "iad").remove(0);
+    let curl = |options: &str| {
+        let command = format!("curl -s -m 20 -w ' %{{http_code}}' {options} http://hello.flycast/");
+        let done = cluster.skein(&["machines", "exec", &caller, "--", "sh", "-c", &command]);
+        done.stdout
+    };
+
+    eventually("the app sees the Machine's address", TIMEOUT, || {
+        let response = curl("");
+        if response.contains("\"fly-client-ip\":\"fdaa:") { Ok(()) } else { Err(response) }
+    });
+
+    assert_eq!(curl("--haproxy-protocol"), " 000", "the header is no request, and ends the connection");
+}
