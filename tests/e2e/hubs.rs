@@ -6,11 +6,11 @@ use std::process::Command;
 
 use serde_json::{Value, json};
 
+use crate::as_root_and_as_nobody;
 use crate::server_network::Server;
 use crate::support::cluster::{User, json_string};
 use crate::support::process::{pids_with_env, run};
 use crate::support::{TIMEOUT, eventually};
-use crate::{as_root_and_as_nobody, support};
 
 const PROGRAM: &str = include_str!("hubs/neighbour.py");
 
@@ -389,7 +389,6 @@ fn machine_that_is_alone_or_from_an_earlier_version_gets_no_link() {
 
 #[test]
 fn hub_ends_with_its_last_machine() {
-    support::run_with_load();
     require!(root);
     let server = Server::start(60_000);
     let interfaces = || {
