@@ -139,12 +139,16 @@ impl CertificateProblem {
                 "check that ports 80 and 443 of {addresses} are open to the internet, and that {host} has no \
                  other AAAA records"
             ),
-            Reason::WrongAnswer | Reason::TlsFailed if !expected.has_name_server => format!(
-                "point {host} only to {addresses}; if a proxy is in front of the app, forward /.well-known/acme-challenge/"
-            ),
-            Reason::WrongAnswer | Reason::TlsFailed => format!(
-                "point {host} only to {addresses}; if a proxy is in front of the app, forward /.well-known/acme-challenge/, or add {delegation}"
-            ),
+            Reason::WrongAnswer | Reason::TlsFailed => {
+                let or_delegation =
+                    if expected.has_name_server { format!(", or add {delegation}") } else { String::new() };
+                // A redirected challenge reaches the edge by TLS, and the edge has no certificate for that handshake.
+                format!(
+                    "point {host} only to {addresses}; if a proxy or CDN is in front of the app, forward \
+                     /.well-known/acme-challenge/ without a redirect{or_delegation}; if it redirects that path to \
+                     HTTPS, {import}"
+                )
+            }
             Reason::EdgesBehind => "see `skein status` for nodes that do not respond; the order is retried".to_owned(),
             Reason::AuthorityFailed | Reason::BadCertificate => {
                 "no action is needed: the order is retried. If the error persists, see the CA's status page".to_owned()

@@ -179,6 +179,20 @@ fn failure_is_described_by_a_code_a_message_and_a_remedy() {
 }
 
 #[test]
+fn challenge_that_a_cdn_redirects_is_answered_with_the_advice_to_import() {
+    for has_name_server in [false, true] {
+        let expected = ExpectedRecords { has_name_server, ..expected_records() };
+        for reason in [Reason::WrongAnswer, Reason::TlsFailed] {
+            let remedy = CertificateProblem::new(reason, "").remedy(&expected);
+            let advice = "if it redirects that path to HTTPS, import a certificate with \
+                          `skein certs import www.example.org -a web --fullchain FILE --private-key FILE`";
+            assert!(remedy.ends_with(advice), "{remedy}");
+            assert_eq!(remedy.contains(TARGET), has_name_server, "{remedy}");
+        }
+    }
+}
+
+#[test]
 fn error_text_of_an_authority_is_one_bounded_line() {
     let trouble = CertificateProblem::of_problem("about:blank", &"a\nb\u{1b}".repeat(999));
     assert_eq!(trouble.reason, Reason::AuthorityFailed);
