@@ -33,6 +33,7 @@ const LAYERS: &[&[&str]] = &[
         "skein-progress",
         "skein-random",
         "skein-tcp",
+        "skein-tls",
         "skein-tun",
     ],
     &["fly-toml", "skein-dashboard", "skein-otlp", "skein-splice", "socket-keeper"],
@@ -150,6 +151,7 @@ const WRAPPED: &[(&str, &[&str], &str)] = &[
             "skein-node",
             "skein-telemetry",
             "skein-testbed",
+            "skein-tls",
         ],
         "edges, nodes, health checks, certificate orders, pulls, benchmarks, the dashboard's requests and the load of scenarios use TLS",
     ),
@@ -198,7 +200,9 @@ const TWICE: &[(&str, &str)] = &[
         "openraft and chitchat use 1.x; it is a derive macro and in no public API of the workspace",
     ),
     ("socket2", "fast-socks5 uses 0.5, but opens no socket here: it gets tokio streams"),
-    ("lru", "chitchat uses 0.17"),
+    ("lru", "chitchat uses 0.17, and ratatui 0.18"),
+    ("nix", "boringtun and rustic_core use 0.31, and object_store 0.32"),
+    ("walkdir", "object_store and rustic_core use 2.x"),
     ("zstd", "async-compression uses 0.14, and chitchat 0.13; both use the same C library"),
 ];
 

@@ -7,7 +7,6 @@ use rcgen::{
     BasicConstraints, CertificateParams, CertificateSigningRequestParams, DistinguishedName, DnType,
     ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose, PublicKeyData, SanType,
 };
-use rustls::crypto::ring::default_provider;
 use rustls::sign::CertifiedKey;
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, CertificateSigningRequestDer, PrivateKeyDer, PrivatePkcs8KeyDer};
@@ -259,7 +258,7 @@ impl NodeKey {
         authority: &[u8],
     ) -> Result<CertifiedKey, AuthorityError> {
         let chain = [certificate, authority].map(|der| CertificateDer::from(der.to_vec()));
-        CertifiedKey::from_der(chain.into(), self.private(), &default_provider()).map_err(not_made)
+        CertifiedKey::from_der(chain.into(), self.private(), &skein_tls::provider()).map_err(not_made)
     }
 
     pub(crate) fn private(&self) -> PrivateKeyDer<'static> {

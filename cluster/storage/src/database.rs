@@ -188,13 +188,14 @@ impl DiskSpace {
     }
 
     /// Repeats a write until the disk has room for it.
-    fn until_written(&self, write: impl Fn() -> Result<(), io::Error>) -> Result<(), io::Error> {
+    fn until_written(&self, write: impl Fn() -> Result<(), BackendError>) -> Result<(), BackendError> {
         let mut waited = false;
         loop {
             let counts_as_full = self.0.fault_full.load(Ordering::Relaxed);
-            let written = if counts_as_full { Err(ErrorKind::StorageFull.into()) } else { write() };
+            let written =
+                if counts_as_full { Err(io::Error::from(ErrorKind::StorageFull).into()) } else { write() };
             match written {
-                Err(error) if is_full(&error) => {}
+                Err(BackendError::Io(error)) if is_full(&error) => {}
                 result => {
                     if waited {
                         self.set_full(false);
@@ -220,7 +221,7 @@ pub fn exists(path: &Path) -> bool {
 
 /// Opens the database in `file`, or creates it if the file is empty. Blocks while the disk is full.
 pub(crate) fn open(file: File, cache: usize, disk_space: &DiskSpace) -> Result<Database, DatabaseError> {
-    let backend = WaitingFile { file: FileBackend::new(file)?, disk_space: disk_space.clone() };
+    let backend = WaitingFile { file: FileBackend::new(file), disk_space: disk_space.clone() };
     // redb can panic on a damaged file that was opened without the integrity check. The check
     // writes to the file, so it is skipped while the disk is full.
     let check_integrity = disk_space.has_room();
@@ -238,20 +239,20 @@ struct WaitingFile {
 }
 
 impl StorageBackend for WaitingFile {
-    fn len(&self) -> Result<u64, io::Error> {
+    fn len(&self) -> Result<u64, BackendError> {
         self.file.len()
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), io::Error> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         self.file.read(offset, out)
     }
 
-    fn set_len(&self, len: u64) -> Result<(), io::Error> {
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
         self.disk_space.until_written(|| self.file.set_len(len))
     }
 
     /// Not retried: after a failed sync, the kernel may have dropped the unwritten data.
-    fn sync_data(&self) -> Result<(), io::Error> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         let begun = clock::now();
         self.disk_space.delay_sync();
         let synced = self.file.sync_data();
@@ -259,11 +260,11 @@ impl StorageBackend for WaitingFile {
         synced
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> Result<(), io::Error> {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         self.disk_space.until_written(|| self.file.write(offset, data))
     }
 
-    fn close(&self) -> Result<(), io::Error> {
+    fn close(&self) -> Result<(), BackendError> {
         self.file.close()
     }
 

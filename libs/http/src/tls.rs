@@ -25,7 +25,7 @@ pub fn add_system_roots(roots: &mut RootCertStore) -> Result<(), String> {
 
 /// The configuration of a client that trusts `roots`, and has no certificate of its own.
 pub fn trusting(roots: RootCertStore) -> ClientConfig {
-    ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+    ClientConfig::builder_with_provider(Arc::new(skein_tls::provider()))
         .with_safe_default_protocol_versions()
         .expect("invariant: ring supports the default versions of TLS")
         .with_root_certificates(roots)

@@ -3,7 +3,6 @@ use std::net::TcpListener;
 use std::sync::{Arc, mpsc};
 
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
-use rustls::crypto::ring;
 use rustls::pki_types::PrivateKeyDer;
 use rustls::{ServerConfig, ServerConnection, StreamOwned};
 
@@ -30,7 +29,7 @@ fn start_acme_server(
     refusal: Option<&'static str>,
 ) -> (String, CertificateDer<'static>, mpsc::Receiver<(String, String)>) {
     let (certificate, key, root) = issue_certificate("localhost");
-    let tls = ServerConfig::builder_with_provider(Arc::new(ring::default_provider()));
+    let tls = ServerConfig::builder_with_provider(Arc::new(skein_tls::provider()));
     let tls = tls.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
     let key = PrivateKeyDer::try_from(key.serialize_der()).unwrap();
     let tls = Arc::new(tls.with_single_cert(vec![certificate], key).unwrap());

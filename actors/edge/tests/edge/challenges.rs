@@ -142,7 +142,7 @@ impl ServerCertVerifier for AcceptAnyCertificate {
 }
 
 fn validation_client() -> ClientConfig {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(skein_tls::provider());
     let builder =
         ClientConfig::builder_with_provider(provider).with_protocol_versions(TLS_1_2_AND_1_3).unwrap();
     let mut config = builder

@@ -7,7 +7,6 @@ use std::time::Duration;
 use http::Version;
 use http_body_util::BodyExt;
 use hyper_util::rt::{TokioExecutor, TokioIo};
-use rustls::crypto::ring::default_provider;
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::sign::CertifiedKey;
 use rustls::version::{TLS12, TLS13};
@@ -46,7 +45,7 @@ impl std::fmt::Debug for TestAuthority {
 
 fn certified_key(certificate: ServerCertificate) -> Arc<CertifiedKey> {
     let ServerCertificate { certificate, key, .. } = certificate;
-    Arc::new(CertifiedKey::from_der(vec![certificate], key, &default_provider()).unwrap())
+    Arc::new(CertifiedKey::from_der(vec![certificate], key, &skein_tls::provider()).unwrap())
 }
 
 impl Certificates for TestAuthority {
@@ -122,7 +121,7 @@ pub fn client_trusting(
 ) -> ClientConfig {
     let mut roots = RootCertStore::empty();
     roots.add(der.clone()).unwrap();
-    ClientConfig::builder_with_provider(Arc::new(default_provider()))
+    ClientConfig::builder_with_provider(Arc::new(skein_tls::provider()))
         .with_protocol_versions(versions)
         .unwrap()
         .with_root_certificates(roots)
@@ -361,7 +360,7 @@ async fn plain_http_on_an_https_port_is_400_and_tls_on_an_http_port_is_refused()
 /// The first message of a client for `hello.localhost`.
 fn client_hello() -> Vec<u8> {
     let name = ServerName::try_from("hello.localhost").unwrap();
-    let config = ClientConfig::builder_with_provider(Arc::new(default_provider()))
+    let config = ClientConfig::builder_with_provider(Arc::new(skein_tls::provider()))
         .with_safe_default_protocol_versions()
         .unwrap()
         .with_root_certificates(RootCertStore::empty())

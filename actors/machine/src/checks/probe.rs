@@ -170,7 +170,7 @@ fn move_host_to_uri<B>(request: &mut http::Request<B>, scheme: Scheme) -> Result
 }
 
 fn connector(tls: &Tls, roots: impl FnOnce() -> RootCertStore) -> TlsConnector {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(skein_tls::provider());
     let config = ClientConfig::builder_with_provider(Arc::clone(&provider))
         .with_safe_default_protocol_versions()
         .expect("invariant: ring knows TLS 1.2 and 1.3");
@@ -274,7 +274,7 @@ mod tests {
         let key = rcgen::KeyPair::generate().unwrap();
         let certificate = rcgen::CertificateParams::new([name.to_owned()]).unwrap();
         let certificate = certificate.signed_by(&key, &issuer).unwrap();
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(skein_tls::provider());
         let config = rustls::ServerConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
             .unwrap()

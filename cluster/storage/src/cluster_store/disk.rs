@@ -16,7 +16,8 @@ use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
 use redb::{
-    Database, Durability, ReadTransaction, ReadableDatabase, TableDefinition, TableError, WriteTransaction,
+    Database, Durability, ReadTransaction, ReadableDatabase, ReadableTable as _, TableDefinition, TableError,
+    WriteTransaction,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -134,7 +135,8 @@ impl Disk {
     pub(super) fn meta<T: DeserializeOwned>(&self, meta: &Meta<T>) -> Result<Option<T>, DiskError> {
         let Meta { key, format } = meta;
         self.read(|transaction| {
-            let Some(row) = transaction.open_table(META)?.get(*key)? else { return Ok(None) };
+            let table = transaction.open_table(META)?;
+            let Some(row) = table.get(*key)? else { return Ok(None) };
             let failed = |cause| DiskError::Row { table: "meta", key: (*key).into(), cause };
             format.decode(row.value()).map(Some).map_err(failed)
         })

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use openraft::storage::{LogFlushed, RaftLogStorage};
 use openraft::{EntryPayload, LogId, LogState, RaftLogReader, StorageError, Vote};
+use redb::ReadableTable as _;
 use skein_model::codec::Format;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;

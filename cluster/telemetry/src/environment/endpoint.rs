@@ -96,6 +96,6 @@ fn identity(variables: &mut Variables<'_>, signal: &str) -> Option<Arc<Certified
     if chain.is_some() != key.is_some() {
         variables.warn(BOTH, "one has no effect without the other");
     }
-    let identity = CertifiedKey::from_der(chain?, key?, &rustls::crypto::ring::default_provider());
+    let identity = CertifiedKey::from_der(chain?, key?, &skein_tls::provider());
     identity.inspect_err(|error| variables.warn(BOTH, error)).ok().map(Arc::new)
 }

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use axum::response::{IntoResponse as _, Response};
 use http::StatusCode;
-use rustls::crypto::ring;
 use rustls::pki_types::PrivateKeyDer;
 use rustls::server::WebPkiClientVerifier;
 use rustls::{RootCertStore, ServerConfig, ServerConnection, StreamOwned};
@@ -173,7 +172,7 @@ fn unreachable_collector_is_reported_and_its_successor_gets_what_has_waited() {
 
 /// Starts a collector that has this certificate and demands it of its clients. Returns its URL.
 fn start_https_collector(key: &rcgen::CertifiedKey<rcgen::KeyPair>) -> String {
-    let provider = Arc::new(ring::default_provider());
+    let provider = Arc::new(skein_tls::provider());
     let mut roots = RootCertStore::empty();
     roots.add(key.cert.der().clone()).unwrap();
     let verifier = WebPkiClientVerifier::builder_with_provider(roots.into(), Arc::clone(&provider));

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
+use walkdir::os::unix::MetadataExt as _;
 use walkdir::{DirEntry, WalkDir};
 
 /// A larger project is not compared, since that would take longer than a run.

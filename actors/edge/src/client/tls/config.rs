@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, LazyLock};
 
-use rustls::crypto::{CryptoProvider, ring};
+use rustls::crypto::CryptoProvider;
 use rustls::server::{ClientHello, NoServerSessionStorage, ResolvesServerCert, ResolvesServerCertUsingSni};
 use rustls::sign::CertifiedKey;
 use rustls::version::{TLS12, TLS13};
@@ -17,7 +17,7 @@ use crate::shared::tickets::{TicketSecret, Tickets};
 
 /// The crypto provider, limited to [`SUITES`].
 static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
-    let all = ring::default_provider();
+    let all = skein_tls::provider();
     let suite =
         |number: &u16| all.cipher_suites.iter().find(|suite| u16::from(suite.suite()) == *number).copied();
     let cipher_suites = SUITES.iter().filter_map(suite).collect();
