@@ -7,13 +7,13 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use data_encoding::HEXLOWER;
+use fly_toml::quote_word;
 use serde::Serialize;
-use skein_launch::{Database, Note, NoteKind, Options, SCENARIO};
+use skein_launch::{Database, Note, NoteKind, Options};
 
 use self::directory::{Directory, Outcome};
 use crate::ctx::Ctx;
 use crate::out;
-use crate::text::shell_word;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct LaunchArgs {
@@ -76,9 +76,9 @@ pub(crate) async fn run(args: LaunchArgs, ctx: &Ctx) -> anyhow::Result<()> {
         }
     }
 
-    let scenario = args.directory.join(SCENARIO);
+    let scenario = args.directory.join(&launch.scenario);
     let scenario = scenario.strip_prefix(Path::new(".")).unwrap_or(&scenario).to_string_lossy();
-    let report = Report { notes: launch.notes, files, next: format!("skein up {}", shell_word(&scenario)) };
+    let report = Report { notes: launch.notes, files, next: format!("skein up {}", quote_word(&scenario)) };
     if ctx.json { out::json(&report) } else { out::data(&describe(&report)) }
 }
 
@@ -91,6 +91,9 @@ fn describe(report: &Report) -> String {
             NoteKind::LeftOut => "Left out:",
             NoteKind::Withheld => {
                 "Withheld, so that no test reaches production (`--force --allow-host HOST` passes an address on):"
+            }
+            NoteKind::Uncommitted => {
+                "Written to .skein, which Git ignores, because they have values from .env or the shell:"
             }
             NoteKind::Edit => "To do before the first start:",
         };

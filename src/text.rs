@@ -40,15 +40,6 @@ pub(crate) fn decode(bytes: &[u8]) -> anyhow::Result<String> {
     Ok(String::from_utf16(&units)?)
 }
 
-/// A word as a shell takes it.
-pub(crate) fn shell_word(word: &str) -> String {
-    let plain = |char: char| char.is_alphanumeric() || "-_./:=@%+,".contains(char);
-    if !word.is_empty() && word.chars().all(plain) {
-        return word.to_owned();
-    }
-    format!("'{}'", word.replace('\'', "'\\''"))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -60,12 +51,5 @@ mod tests {
             assert_eq!(decode(bytes).unwrap(), "{ü}");
         }
         assert!(decode(&[0xc3]).is_err());
-    }
-
-    #[test]
-    fn words_are_quoted_for_a_shell_only_if_needed() {
-        assert_eq!(shell_word("./my-scenario.toml"), "./my-scenario.toml");
-        assert_eq!(shell_word("it's a test"), r"'it'\''s a test'");
-        assert_eq!(shell_word(""), "''");
     }
 }

@@ -38,7 +38,7 @@ impl FileKind {
     /// # Errors
     /// With the command that takes the file, unless it is the configuration of an app.
     pub(crate) fn require_app(path: &Path) -> anyhow::Result<()> {
-        let file = text::shell_word(&path.display().to_string());
+        let file = fly_toml::quote_word(&path.display().to_string());
         match Self::of(path) {
             Self::App => Ok(()),
             Self::Scenario => anyhow::bail!(

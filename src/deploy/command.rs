@@ -1,24 +1,10 @@
-//! Reads the command of an app from its `Procfile` or `package.json`.
+//! Makes the command of an app from a line of its `Procfile` or `package.json`.
 
 use fly_toml::split_words;
 
 /// The first words of a line that only a shell knows.
 const SHELL_WORDS: [&str; 10] =
     ["!", ".", "cd", "eval", "exec", "export", "set", "source", "ulimit", "umask"];
-
-/// The process types of a `Procfile`, with their lines.
-pub(super) fn process_types(text: &str) -> Vec<(&str, &str)> {
-    let lines = text.split(['\n', '\r']).filter(|line| !line.trim_start().starts_with('#'));
-    lines.filter_map(|line| line.split_once(':')).map(|(name, line)| (name.trim(), line.trim())).collect()
-}
-
-/// The process type that serves: `web`, or the only one besides `release`.
-pub(super) fn serving_type<'a>(types: &[(&'a str, &'a str)]) -> Option<(&'a str, &'a str)> {
-    let lasting: Vec<_> =
-        types.iter().filter(|(name, line)| *name != "release" && !line.is_empty()).collect();
-    let web = lasting.iter().find(|(name, _)| *name == "web");
-    web.or_else(|| lasting.first().filter(|_| lasting.len() == 1)).map(|found| **found)
-}
 
 /// The `start` script of a `package.json`.
 ///

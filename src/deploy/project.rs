@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, bail};
 use fly_toml::{AppConfig, split_words};
 use skein_app_config::machine_config;
+use skein_launch::Procfile;
 use skein_model::machine::{ImageRef, Init, MachineConfig};
 
 use super::command;
@@ -221,10 +222,10 @@ fn find_dockerfile(sources: Sources<'_>, notes: &mut Vec<String>) -> anyhow::Res
 fn other_command(sources: Sources<'_>, notes: &mut Vec<String>) -> anyhow::Result<(String, Vec<String>)> {
     let read = |name| text::read_file(&sources.directory.join(name)).with_context(|| format!("read {name}"));
     let procfile = read(PROCFILE)?.unwrap_or_default();
-    let types = command::process_types(&procfile);
-    let serving = command::serving_type(&types);
-    for (name, _) in types.iter().filter(|found| Some(**found) != serving) {
-        match *name {
+    let procfile = Procfile::parse(&procfile);
+    let serving = procfile.serving();
+    for process in procfile.processes.iter().filter(|process| Some(**process) != serving) {
+        match process.name {
             "release" if sources.file.deploy.release_command.is_some() => {}
             "release" => notes.push(
                 "warning: the line `release:` of the Procfile does not run, as on the platform; make it the \
@@ -236,8 +237,8 @@ fn other_command(sources: Sources<'_>, notes: &mut Vec<String>) -> anyhow::Resul
             )),
         }
     }
-    if let Some((_, line)) = serving {
-        return Ok((PROCFILE.to_owned(), command::shell(line)));
+    if let Some(process) = serving {
+        return Ok((PROCFILE.to_owned(), command::shell(process.command)));
     }
     let script = read("package.json")?.map(|text| command::start_script(&text)).transpose();
     match script.context("read package.json")?.flatten() {

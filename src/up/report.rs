@@ -103,7 +103,7 @@ pub(super) fn next_steps(name: &ClusterName, options: &ClusterArgs, command: &[S
     words.extend(options.secrets.iter().flat_map(|file| ["--secrets".to_owned(), file.clone()]));
     words.extend(options.flycast.then(|| "--flycast".to_owned()));
     words.extend((!command.is_empty()).then(|| "--".to_owned()).into_iter().chain(command.to_vec()));
-    let words: Vec<String> = words.iter().map(|word| crate::text::shell_word(word)).collect();
+    let words: Vec<String> = words.iter().map(|word| fly_toml::quote_word(word)).collect();
     format!(
         "the cluster keeps running. Once the error is fixed, `{program} {}` completes it. \
          `{program} --cluster {name} logs -a APP` shows the output of an app, and `{program} down --name {name}` ends the cluster",

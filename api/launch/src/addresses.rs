@@ -53,7 +53,7 @@ const HOST_ENDINGS: [&str; 15] = [
 /// Words that may follow such an ending, as in `DB_HOST_REPLICA`.
 const QUALIFIERS: [&str; 10] =
     ["name", "ip", "primary", "replica", "read", "write", "prod", "production", "dev", "test"];
-/// The last words of names whose values are no addresses, whatever they look like, unless they are URLs.
+/// A variable whose name ends in one of these words holds a credential. Only a URL in its value counts as an address.
 const CREDENTIALS: [&str; 5] = ["password", "pass", "secret", "token", "key"];
 /// Domains of managed databases.
 const DATA_DOMAINS: [&str; 7] = [
@@ -163,7 +163,7 @@ fn url(name: &str, text: &str, at: usize, found: &mut Vec<Address>) -> Range<usi
     for piece in pieces(hosts, start + hosts_start, |c| c == ',') {
         // In a list of URLs, the last piece is the scheme of the next one.
         let is_scheme = text[piece.end..].starts_with("://");
-        if let Some((host, port)) = host_and_port(text, piece).filter(|_| !is_scheme) {
+        if !is_scheme && let Some((host, port)) = host_and_port(text, piece) {
             found.push(Address { host, port, is_http: scheme == "http", is_data });
         }
     }

@@ -1,9 +1,12 @@
 //! An app of the project, before it is written as files.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use crate::known::{Known, WEB_PORTS};
+
+/// The key of a service that decides the app's directory.
+pub(crate) const CONTEXT_KEY: &str = "build.context";
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) enum Role {
@@ -68,7 +71,7 @@ pub(crate) struct Volume {
 pub(crate) struct App {
     pub(crate) name: String,
     pub(crate) role: Role,
-    /// The directory of its `fly.toml`, which is also its build context.
+    /// Its build context, which also has its `fly.toml` if that is committed.
     pub(crate) directory: PathBuf,
     /// Whether it runs the project's own code.
     pub(crate) is_own: bool,
@@ -96,14 +99,23 @@ pub(crate) struct App {
     pub(crate) load_path: Option<&'static str>,
     /// The TCP ports at which other apps reach it through Flycast.
     pub(crate) private_ports: Vec<u16>,
+    /// The port at which its image is known to serve FastCGI.
+    pub(crate) fastcgi_port: Option<u16>,
     /// Whether it looks other apps up by their bare names.
     pub(crate) uses_bare_names: bool,
     pub(crate) volumes: Vec<Volume>,
     /// By their paths in the Machine.
     pub(crate) files: BTreeMap<String, Content>,
+    /// The keys of its service through which its files get a value from a `.env` file or the shell.
+    pub(crate) interpolated_keys: BTreeSet<&'static str>,
 }
 
 impl App {
+    /// Whether its `fly.toml` and the files that belong to it may be committed.
+    pub(crate) fn is_committed(&self) -> bool {
+        self.interpolated_keys.is_empty()
+    }
+
     /// Orders apps by how likely each is the one that people visit.
     pub(crate) fn prominence(&self) -> impl Ord + use<> {
         (self.role == Role::Web, self.http_port.is_some_and(|port| WEB_PORTS.contains(&port)), self.is_own)

@@ -2,6 +2,7 @@
 
 mod command;
 mod image;
+mod literals;
 mod model;
 mod mounts;
 mod ports;
@@ -10,9 +11,10 @@ mod variables;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use self::literals::Literals;
 pub use self::model::Compose;
 use self::model::Service;
-use self::translation::Translation;
+use self::translation::{Call, Translation};
 use crate::app::{App, Role};
 use crate::error::Error;
 use crate::hosts::Hosts;
@@ -64,6 +66,9 @@ pub(crate) fn apps(
             has_other_callers: callers > 1,
         };
         ports::assign(app, &compose.services[*name], &called, notes);
+        if !has_literal_ports(app, compose, name, &calls) {
+            app.interpolated_keys.insert("ports");
+        }
     }
     Ok(order(compose, apps))
 }
@@ -74,9 +79,7 @@ fn translate(translation: &mut Translation<'_>) -> Result<(), Error> {
     variables::translate(translation);
     command::translate(translation, &base.dockerfile);
     let mounted = mounts::translate(translation, base.context.is_some())?;
-    if let Some(port) = known::fastcgi_port(&base.dockerfile.base) {
-        translation.app.private_ports.push(port);
-    }
+    translation.app.fastcgi_port = known::fastcgi_port(&base.dockerfile.base);
     image::finish(translation, base, &mounted)?;
 
     let Service { other, networks, .. } = translation.service;
@@ -89,6 +92,21 @@ fn translate(translation: &mut Translation<'_>) -> Result<(), Error> {
         translation.note(NoteKind::LeftOut, format!("no translation for {}", keys.join(", ")));
     }
     Ok(())
+}
+
+/// Whether each port of an app is known without variables: from its service, its image, or a call of another service.
+fn has_literal_ports(app: &App, compose: &Compose, service: &str, calls: &[Call]) -> bool {
+    let literals = Literals::of([compose.written(service)]);
+    let is_called = |port: u16| {
+        calls.iter().filter(|call| call.app == app.name).any(|call| match call.port {
+            Some(called) => called == port && call.is_literal,
+            None => call.is_http && port == ports::HTTP,
+        })
+    };
+    let is_usual =
+        |port: u16| app.known.is_some_and(|known| known.port == port) || app.fastcgi_port == Some(port);
+    let mut ports = app.http_port.iter().chain(&app.private_ports).copied();
+    ports.all(|port| literals.has_port(port) || is_usual(port) || is_called(port))
 }
 
 /// Gives each service the name of an app, and tells `hosts` all names by which other services know it.

@@ -17,6 +17,7 @@ mod names;
 mod notes;
 mod options;
 mod output;
+mod procfile;
 mod project;
 mod source;
 mod yaml;
@@ -29,9 +30,12 @@ pub use databases::Database;
 pub use error::Error;
 pub use notes::{Note, NoteKind};
 pub use options::Options;
-pub use output::{File, SCENARIO};
+pub use output::File;
+pub use procfile::{ProcessType, Procfile};
 pub use project::{Entry, Project};
 pub use yaml::check_yaml;
+
+use std::path::PathBuf;
 
 use hosts::Hosts;
 use names::Names;
@@ -41,6 +45,8 @@ use notes::Notes;
 pub struct Launch {
     pub files: Vec<File>,
     pub notes: Vec<Note>,
+    /// The path of the scenario among the files.
+    pub scenario: PathBuf,
 }
 
 /// Translates a project. `new_secret` returns a random string of letters and digits.
@@ -75,5 +81,5 @@ pub fn translate(
     }
 
     let files = output::files(project, &apps, &mut notes)?;
-    Ok(Launch { files, notes: notes.finish() })
+    Ok(Launch { files, notes: notes.finish(), scenario: output::scenario_path(&apps) })
 }

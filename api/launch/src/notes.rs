@@ -11,6 +11,8 @@ pub enum NoteKind {
     LeftOut,
     /// The address of a server outside the project, which the app does not get.
     Withheld,
+    /// An app whose files have values from `.env` files or the shell, and are therefore kept out of commits.
+    Uncommitted,
     /// A change that the user has to make.
     Edit,
 }

@@ -9,11 +9,11 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 pub(crate) use self::config::MARK;
-pub use self::scenario::SCENARIO;
+pub(crate) use self::scenario::path as scenario_path;
 use crate::app::{App, Dockerfile, Origin, Role};
 use crate::error::Error;
 use crate::notes::{NoteKind, Notes};
-use crate::project::{Project, shown};
+use crate::project::{Project, relative, shown};
 
 const REGIONS: [&str; 3] = ["iad", "lhr", "nrt"];
 
@@ -28,8 +28,9 @@ pub struct File {
 }
 
 impl File {
-    fn public(path: impl Into<PathBuf>, text: String) -> Self {
-        Self { path: path.into(), text, is_secret: false }
+    fn new(path: PathBuf, text: String) -> Self {
+        let is_secret = path.starts_with(secrets::DIRECTORY);
+        Self { path, text, is_secret }
     }
 }
 
@@ -39,10 +40,14 @@ pub(crate) fn files(project: &dyn Project, apps: &[App], notes: &mut Notes) -> R
     if !regions.contains(&primary) {
         regions[0] = primary;
     }
-    let has_secrets = apps.iter().any(|app| !app.secrets.is_empty());
+    let has_secrets = apps.iter().any(|app| !app.secrets.is_empty() || !app.is_committed());
     let configs = config_paths(project, apps, notes)?;
 
+    // The ignore file comes first, so that no secret is ever on the disk without it.
     let mut files = Vec::new();
+    if has_secrets {
+        files.push(File::new(Path::new(secrets::DIRECTORY).join(".gitignore"), "*\n".to_owned()));
+    }
     for (app, config) in apps.iter().zip(&configs) {
         notes.add(NoteKind::Found, &app.name, summary(app, &regions, primary));
         let ignore = ignore_file(app, has_secrets);
@@ -54,29 +59,41 @@ pub(crate) fn files(project: &dyn Project, apps: &[App], notes: &mut Notes) -> R
             }
             continue;
         }
-        files.push(File::public(config, config::text(app, primary, ignore.is_some())));
-        files.extend(ignore.map(|text| File::public(app.directory.join(config::ignore_name(app)), text)));
+        if !app.is_committed() {
+            notes.add(NoteKind::Uncommitted, &app.name, why_uncommitted(app, config));
+        }
+
+        let directory = config::directory(app);
+        files.push(File::new(config.clone(), config::text(app, primary, ignore.is_some())));
+        files.extend(ignore.map(|text| File::new(directory.join(config::ignore_name(app)), text)));
         if let Origin::Build(build) = &app.origin
             && let Dockerfile::Generated { text } = &build.dockerfile
         {
-            files.push(File::public(app.directory.join(config::dockerfile_name(app)), text.clone()));
+            files.push(File::new(directory.join(config::dockerfile_name(app)), text.clone()));
         }
     }
-    files.push(File::public(SCENARIO, scenario::text(apps, &configs, &regions, primary, notes)));
+    files.push(File::new(scenario_path(apps), scenario::text(apps, &configs, &regions, primary, notes)));
 
-    if has_secrets {
-        files.push(File::public(Path::new(secrets::DIRECTORY).join(".gitignore"), "*\n".to_owned()));
-    }
     for app in apps.iter().filter(|app| !app.secrets.is_empty()) {
-        files.push(File { path: secrets::path(&app.name), text: secrets::text(app, notes), is_secret: true });
+        files.push(File::new(secrets::path(&app.name), secrets::text(app, notes)));
     }
     Ok(files)
+}
+
+fn why_uncommitted(app: &App, config: &Path) -> String {
+    let keys = Vec::from_iter(app.interpolated_keys.iter().map(|key| format!("`{key}`"))).join(", ");
+    let mut deploy = vec!["skein".to_owned(), "deploy".to_owned()];
+    if !app.directory.as_os_str().is_empty() {
+        deploy.push(shown(&app.directory));
+    }
+    deploy.extend(["-c".to_owned(), shown(&relative(&app.directory, config))]);
+    format!("variables decide its {keys}; to deploy it again, run `{}`", quoting::command_line(&deploy))
 }
 
 /// The main app of each directory gets `fly.toml`, so that commands find it. All others get `fly.NAME.toml`.
 fn config_paths(project: &dyn Project, apps: &[App], notes: &mut Notes) -> Result<Vec<PathBuf>, Error> {
     let mut paths: Vec<_> =
-        apps.iter().map(|app| app.directory.join(format!("fly.{}.toml", app.name))).collect();
+        apps.iter().map(|app| config::directory(app).join(format!("fly.{}.toml", app.name))).collect();
     let mut candidates: Vec<_> =
         apps.iter().enumerate().filter(|(_, app)| app.is_own || app.role == Role::Web).collect();
     candidates.sort_by_key(|(_, app)| app.prominence());
@@ -84,7 +101,8 @@ fn config_paths(project: &dyn Project, apps: &[App], notes: &mut Notes) -> Resul
     let mut taken = BTreeSet::new();
     for (index, app) in candidates.into_iter().rev() {
         let usual = app.directory.join("fly.toml");
-        if !taken.insert(usual.clone()) {
+        // Without `fly.toml`, commands ask for an app. They must not take a lesser one for the main app.
+        if !taken.insert(usual.clone()) || !app.is_committed() {
             continue;
         }
         if app.has_config || !is_users(project, &usual)? {

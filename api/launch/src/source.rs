@@ -22,6 +22,7 @@ use crate::notes::{NoteKind, Notes};
 use crate::options::Options;
 use crate::output::quoting::command_line;
 use crate::output::{MARK, secrets};
+use crate::procfile::Procfile;
 use crate::project::{Project, shown};
 
 const DEFAULT_PORT: u16 = 8080;
@@ -153,7 +154,7 @@ fn describe(context: &Context<'_>, app: &mut App, notes: &mut Notes) -> Result<b
     let dockerfile =
         dockerfile.map(|text| Dockerfile::parse(Path::new("Dockerfile"), &text, None)).transpose()?;
     let procfile = project.read("Procfile")?.unwrap_or_default();
-    let processes = process_types(&procfile);
+    let procfile = Procfile::parse(&procfile);
     let has_postgres = context.options.databases.contains(&Database::Postgres)
         || context
             .services
@@ -168,12 +169,7 @@ fn describe(context: &Context<'_>, app: &mut App, notes: &mut Notes) -> Result<b
     }
 
     // A deploy takes the command from these files in this order.
-    let lasting: Vec<_> = processes.iter().map(|(name, _)| *name).filter(|name| *name != "release").collect();
-    let serving = if let [only] = lasting[..] {
-        Some(only)
-    } else {
-        lasting.iter().copied().find(|name| *name == "web")
-    };
+    let serving = procfile.serving().map(|process| process.name);
     let has_docker_command =
         dockerfile.as_ref().is_some_and(|file| file.has_entrypoint || !file.cmd.is_empty());
     let source = match (&recipe, serving) {
@@ -192,7 +188,8 @@ fn describe(context: &Context<'_>, app: &mut App, notes: &mut Notes) -> Result<b
         (None, None) => return Ok(false),
     };
     notes.add(NoteKind::Guessed, &app.name, format!("runs {source}"));
-    for name in lasting.iter().filter(|name| has_docker_command || Some(**name) != serving) {
+    let names = procfile.lasting().map(|process| process.name);
+    for name in names.filter(|name| has_docker_command || Some(*name) != serving) {
         notes.add(
             NoteKind::LeftOut,
             &app.name,
@@ -223,8 +220,8 @@ fn describe(context: &Context<'_>, app: &mut App, notes: &mut Notes) -> Result<b
     if let Some(recipe) = recipe {
         apply(recipe, context, app, notes)?;
     }
-    if let Some((_, line)) = processes.iter().find(|(name, _)| *name == "release") {
-        app.release_command = ["sh", "-c", line].map(str::to_owned).into();
+    if let Some(release) = procfile.find("release") {
+        app.release_command = ["sh", "-c", release.command].map(str::to_owned).into();
     }
     if !app.release_command.is_empty() {
         notes.add(
@@ -248,11 +245,4 @@ fn apply(recipe: Recipe, context: &Context<'_>, app: &mut App, notes: &mut Notes
         notes.add(NoteKind::Edit, &app.name, edit);
     }
     Ok(())
-}
-
-/// The process types of a `Procfile`, with their commands.
-fn process_types(text: &str) -> Vec<(&str, &str)> {
-    let lines = text.split(['\n', '\r']).filter(|line| !line.trim_start().starts_with('#'));
-    let types = lines.filter_map(|line| line.split_once(':')).map(|(name, line)| (name.trim(), line.trim()));
-    types.filter(|(_, line)| !line.is_empty()).collect()
 }

@@ -68,7 +68,8 @@ fn documents(text: &str) -> impl Iterator<Item = String> {
     }
     starts.push(text.len());
     (1..starts.len()).map(move |index| {
-        let (start, end) = (starts[index - 1], starts[index]);
+        let start = starts[index - 1];
+        let end = starts[index];
         "\n".repeat(text[..start].matches('\n').count()) + &text[start..end]
     })
 }

@@ -76,4 +76,4 @@ pub use platform::{Finding, Setting};
 pub use render::render;
 pub use sizes::{Preset, memory_mb, preset};
 pub use spelling::did_you_mean;
-pub use words::{UnbalancedWords, split_words};
+pub use words::{UnbalancedWords, quote_word, split_words};

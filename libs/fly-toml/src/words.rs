@@ -1,4 +1,4 @@
-//! Splits a command line into words as flyctl does, with the rules of `google/shlex`.
+//! Splits a command line into words as flyctl does, with the rules of `google/shlex`, and quotes words for one.
 
 /// A command line that ends inside quotes or an escape. The field says which, for example `single quotes`.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -58,6 +58,15 @@ pub fn split_words(line: &str) -> Result<Vec<String>, UnbalancedWords> {
     }
     words.extend(word);
     Ok(words)
+}
+
+/// Quotes a word if it needs that, so that a POSIX shell and [`split_words`] read it as it is.
+pub fn quote_word(word: &str) -> String {
+    let is_plain = |c: char| c.is_alphanumeric() || "-_./:=@%+,".contains(c);
+    if !word.is_empty() && word.chars().all(is_plain) {
+        return word.to_owned();
+    }
+    format!("'{}'", word.replace('\'', r"'\''"))
 }
 
 /// The first operator or variable of a shell that is outside of quotes, or an assignment before the program.
@@ -126,6 +135,13 @@ mod tests {
         {
             assert_eq!(split_words(line), Err(UnbalancedWords(name)), "{line}");
         }
+    }
+
+    #[test]
+    fn words_are_quoted_only_if_needed() {
+        assert_eq!(quote_word("./my-scenario.toml"), "./my-scenario.toml");
+        assert_eq!(quote_word("it's a test"), r"'it'\''s a test'");
+        assert_eq!(quote_word(""), "''");
     }
 
     proptest! {

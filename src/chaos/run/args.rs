@@ -4,10 +4,9 @@ use std::path::{Path, PathBuf};
 
 use anyhow::ensure;
 use clap::Args;
+use fly_toml::quote_word;
 use serde::{Deserialize, Serialize};
 use skein_model::AppName;
-
-use crate::text::shell_word;
 
 #[derive(Debug, Clone, Default, Args, Serialize, Deserialize)]
 pub(super) struct ProjectArgs {
@@ -77,19 +76,19 @@ impl ProjectArgs {
 
     /// The options that repeat a run, as a shell takes them.
     pub(super) fn words(&self) -> Vec<String> {
-        let path_word = |path: &Path| shell_word(&path.display().to_string());
+        let path_word = |path: &Path| quote_word(&path.display().to_string());
         let mut words = Vec::from_iter(self.app.iter().map(|app| format!("--app {app}")));
         words.extend(self.config.iter().map(|path| format!("--config {}", path_word(path))));
-        words.extend(self.secrets.iter().map(|file| format!("--secrets {}", shell_word(file))));
+        words.extend(self.secrets.iter().map(|file| format!("--secrets {}", quote_word(file))));
         words.extend(self.dependency.iter().map(|app| format!("--dependency {app}")));
-        words.extend(self.path.iter().map(|path| format!("--path {}", shell_word(path))));
+        words.extend(self.path.iter().map(|path| format!("--path {}", quote_word(path))));
         for (registry, url) in &self.registry_mirror {
-            words.push(format!("--registry-mirror {}", shell_word(&format!("{registry}={url}"))));
+            words.push(format!("--registry-mirror {}", quote_word(&format!("{registry}={url}"))));
         }
         words.extend(self.upgrade_from.iter().map(|path| format!("--upgrade-from {}", path_word(path))));
         if !self.command.is_empty() {
             words.push("--".into());
-            words.extend(self.command.iter().map(|word| shell_word(word)));
+            words.extend(self.command.iter().map(|word| quote_word(word)));
         }
         words
     }

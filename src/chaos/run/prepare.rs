@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Context as _, anyhow, bail, ensure};
+use fly_toml::quote_word;
 use serde::{Deserialize, Serialize};
 use skein_api_types::ClusterJson;
 use skein_chaos::{
@@ -33,7 +34,6 @@ use crate::ctx::{Ctx, testbed_client};
 use crate::deploy::{self, Deploy};
 use crate::images::ImageCache;
 use crate::out;
-use crate::text::shell_word;
 use crate::up::{EmbeddedCluster, EmbeddedOptions, environment, first_deploys, namespaces, prepare_process};
 
 /// The name of the clusters that scenarios run on.
@@ -424,7 +424,7 @@ impl RunContext {
 
     /// The command that runs a scenario again.
     pub(super) fn repeat(&self, scenario: &str, seed: u64) -> String {
-        self.command(&format!("run {} --seed {seed}", shell_word(scenario)))
+        self.command(&format!("run {} --seed {seed}", quote_word(scenario)))
     }
 
     /// A subcommand of `skein chaos`, for the same cluster and apps.

@@ -1,13 +1,12 @@
 //! Translates what a service runs: `command`, `entrypoint`, `user` and `restart`.
 
+use super::literals;
 use super::translation::Translation;
-use super::variables;
 use crate::app::Role;
 use crate::dockerfile::Dockerfile;
 use crate::known;
 use crate::names::words;
 use crate::notes::NoteKind;
-use crate::output::quoting;
 
 /// Words in the names of services that run once.
 const ONCE_NAMES: [&str; 11] = [
@@ -66,9 +65,8 @@ pub(super) fn translate(translation: &mut Translation<'_>, dockerfile: &Dockerfi
         translation
             .note(NoteKind::Edit, "runs once, but the next apps wait for it only if you give it a `command`");
     } else {
-        let is_always = matches!(service.restart.as_deref(), Some("always" | "unless-stopped"));
-        app.restart = (is_always || app.known.is_some()).then_some("always");
         *(if replaces_entrypoint { &mut app.exec } else { &mut app.command }) = words;
+        translate_restart(translation);
     }
     translate_user(translation);
 }
@@ -76,10 +74,10 @@ pub(super) fn translate(translation: &mut Translation<'_>, dockerfile: &Dockerfi
 fn read(translation: &mut Translation<'_>, key: &str, resolved: Option<&[String]>) -> Vec<Word> {
     let written = &translation.written()[key];
     let own_words: Vec<String> = match written.as_array() {
-        Some(items) => items.iter().filter_map(variables::text).collect(),
+        Some(items) => items.iter().filter_map(literals::text).collect(),
         // A line that can't be split leaves no word public.
         None => {
-            variables::text(written).and_then(|line| fly_toml::split_words(&line).ok()).unwrap_or_default()
+            literals::text(written).and_then(|line| fly_toml::split_words(&line).ok()).unwrap_or_default()
         }
     };
     let has_variables = written.is_null() || written.to_string().replace("$$", "").contains('$');
@@ -119,7 +117,7 @@ fn hide_secrets(
             script = format!("{script} \"${name}\"");
             translation.app.secrets.insert(name, word.text);
         } else {
-            script = format!("{script} {}", quoting::word(&word.text));
+            script = format!("{script} {}", fly_toml::quote_word(&word.text));
         }
     }
     translation.note(
@@ -148,10 +146,28 @@ fn runs_once(translation: &mut Translation<'_>) -> bool {
     seems_so && !lasts
 }
 
+/// For a service that does not run once. By default, a Machine restarts after a failure.
+fn translate_restart(translation: &mut Translation<'_>) {
+    let service = translation.service;
+    match service.restart.as_deref() {
+        Some("no") => {
+            translation.note(NoteKind::LeftOut, "`restart: no`; the Machine restarts after a failure")
+        }
+        Some(policy @ ("always" | "unless-stopped")) if translation.app.known.is_none() => {
+            translation.check_literal("restart", policy);
+            translation.app.restart = Some("always");
+        }
+        Some(_) | None => {}
+    }
+    if translation.app.known.is_some() {
+        translation.app.restart = Some("always");
+    }
+}
+
 fn translate_user(translation: &mut Translation<'_>) {
     let of_database = translation.app.known.and_then(|known| known.layout).map(|layout| layout.user);
     let named = translation.service.user.as_deref().filter(|user| !user.is_empty());
-    let is_written = named == variables::text(&translation.written()["user"]).as_deref();
+    let is_written = named == literals::text(&translation.written()["user"]).as_deref();
     let is_name =
         |part: &str| !part.is_empty() && part.chars().all(|c| c.is_ascii_alphanumeric() || "._-".contains(c));
     let usable = named.filter(|user| is_written && user.splitn(2, ':').all(is_name));

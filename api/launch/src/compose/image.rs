@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
+use super::literals::{self, Literals};
 use super::model;
 use super::mounts::{Copied, Mounted};
 use super::translation::Translation;
-use super::variables;
-use crate::app::{self, Build, Ignore, Origin};
+use crate::app::{self, Build, CONTEXT_KEY, Ignore, Origin};
 use crate::clients;
 use crate::dockerfile::{Dockerfile, is_plain};
 use crate::error::Error;
@@ -39,12 +39,7 @@ pub(super) fn base(translation: &mut Translation<'_>) -> Result<Base, Error> {
                 translation.refusal(format!("{image:?} is no name of an image; are its variables set?"))
             );
         }
-        if variables::text(&translation.written()["image"]).as_deref() != Some(image) {
-            translation.note(
-                NoteKind::Guessed,
-                "the name of its image comes from a variable, and is taken to be no secret",
-            );
-        }
+        translation.check_literal("image", image);
         return Ok(Base { dockerfile: Dockerfile::of_image(image), context: None, path: None });
     };
 
@@ -55,20 +50,23 @@ pub(super) fn base(translation: &mut Translation<'_>) -> Result<Base, Error> {
             build.context
         ))
     })?;
+    if !Literals::of([&translation.written()["build"]]).has_project_path(project, &context) {
+        translation.app.interpolated_keys.insert(CONTEXT_KEY);
+    }
+    if let Some(stage) = target(build) {
+        translation.check_literal("build.target", stage);
+    }
+
     let (path, text) = match &build.dockerfile_inline {
-        Some(text)
-            if variables::text(&translation.written()["build"]["dockerfile_inline"]).as_ref()
-                == Some(text) =>
-        {
+        Some(text) => {
+            translation.check_literal("build.dockerfile_inline", text);
             (None, text.clone())
-        }
-        Some(_) => {
-            return Err(
-                translation.refusal("`dockerfile_inline` has values of variables; move it into a file")
-            );
         }
         None => {
             let name = build.dockerfile.as_deref().unwrap_or("Dockerfile");
+            if name != "Dockerfile" {
+                translation.check_literal("build.dockerfile", name);
+            }
             let is_file = |path: &PathBuf| matches!(project.entry(path), Entry::File { .. });
             // Docker also takes the usual name in lower case.
             let names = [name].into_iter().chain((name == "Dockerfile").then_some("dockerfile"));
@@ -98,8 +96,11 @@ pub(super) fn finish(translation: &mut Translation<'_>, base: Base, mounted: &Mo
     let Translation { project, service, .. } = *translation;
     let copies = usable_copies(translation, &base, mounted);
     let working_dir = service.working_dir.as_deref().filter(|directory| !directory.is_empty());
-    if working_dir.is_some_and(|directory| !is_plain(directory)) {
-        return Err(translation.refusal("`working_dir` has characters that a Dockerfile would interpret"));
+    if let Some(directory) = working_dir {
+        if !is_plain(directory) {
+            return Err(translation.refusal("`working_dir` has characters that a Dockerfile would interpret"));
+        }
+        translation.check_literal("working_dir", directory);
     }
     if base.context.is_none() && copies.is_empty() && working_dir.is_none() {
         translation.app.origin = Origin::Image(base.dockerfile.base);
@@ -208,17 +209,10 @@ fn build_args(translation: &mut Translation<'_>) -> BTreeMap<String, String> {
     let mut args = BTreeMap::new();
     let Some(build) = &translation.service.build else { return args };
     for (name, value) in build.args.iter().filter_map(|(name, value)| Some((name, value.as_ref()?))) {
-        if variables::is_written(&translation.written()["build"]["args"], name, value) {
-            args.insert(
-                name.clone(),
-                translation.rewrite(&format!("the build argument {name}"), name, value),
-            );
-        } else {
-            let text = format!(
-                "the build argument {name} comes from a variable; if it is no secret, add it to [build.args]"
-            );
-            translation.note(NoteKind::LeftOut, text);
+        if !literals::has_variable(&translation.written()["build"]["args"], name, value) {
+            translation.app.interpolated_keys.insert("build.args");
         }
+        args.insert(name.clone(), translation.rewrite(&format!("the build argument {name}"), name, value));
     }
     for key in build.other.keys().filter(|key| !key.starts_with("x-")) {
         translation.note(NoteKind::LeftOut, format!("no translation for `build.{key}`"));

@@ -51,6 +51,11 @@ impl Compose {
         &self.written["services"][service]
     }
 
+    /// A key at the top of the file, before its variables are replaced.
+    pub(super) fn written_section(&self, key: &str) -> &Value {
+        &self.written[key]
+    }
+
     pub(super) fn inactive_services(&self) -> impl Iterator<Item = &str> {
         let all = self.written["services"].as_object().into_iter().flat_map(|services| services.keys());
         all.filter(|name| !self.services.contains_key(*name)).map(String::as_str)

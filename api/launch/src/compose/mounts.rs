@@ -4,9 +4,9 @@ use std::path::{Path, PathBuf};
 
 use data_encoding::BASE64;
 
+use super::literals::Literals;
 use super::model::{FileSource, FileUse, Mount};
 use super::translation::Translation;
-
 use crate::app::{Content, Role, Volume};
 use crate::error::Error;
 use crate::names::Names;
@@ -47,6 +47,7 @@ const MANIFESTS: [&str; 10] = [
 ];
 /// Directories of a Machine into which nothing can be mounted.
 const RESERVED: [&str; 4] = ["/.fly", "/dev", "/proc", "/sys"];
+const SECRETS_DIRECTORY: &str = "/run/secrets";
 /// Bounds for `[[files]]`, with room below those of a Machine. What exceeds them is copied into the image.
 const MAX_FILES: usize = 100;
 const MAX_BYTES: u64 = 512 << 10;
@@ -70,6 +71,10 @@ pub(super) struct Mounted {
 struct Mounts<'t, 'a> {
     translation: &'t mut Translation<'a>,
     is_built: bool,
+    /// The paths and names of all mounts, as far as the Compose file itself has them.
+    literals: Literals,
+    /// The key of the service that is being translated.
+    key: &'static str,
     mounted: Mounted,
     volume_names: Names,
     file_bytes: u64,
@@ -77,9 +82,13 @@ struct Mounts<'t, 'a> {
 
 pub(super) fn translate(translation: &mut Translation<'_>, is_built: bool) -> Result<Mounted, Error> {
     let Translation { compose, service, .. } = *translation;
+    let of_service = ["volumes", "secrets", "configs"].map(|key| &translation.written()[key]);
+    let of_project = ["secrets", "configs"].map(|key| compose.written_section(key));
     let mut mounts = Mounts {
         translation,
         is_built,
+        literals: Literals::of(of_service.into_iter().chain(of_project)),
+        key: "volumes",
         mounted: Mounted::default(),
         volume_names: Names::default(),
         file_bytes: 0,
@@ -89,9 +98,11 @@ pub(super) fn translate(translation: &mut Translation<'_>, is_built: bool) -> Re
     for mount in ordered {
         mounts.mount(mount)?;
     }
+    mounts.key = "secrets";
     for used in &service.secrets {
-        mounts.named_file("secret", used, compose.secrets.get(&used.source), "/run/secrets")?;
+        mounts.named_file("secret", used, compose.secrets.get(&used.source), SECRETS_DIRECTORY)?;
     }
+    mounts.key = "configs";
     for used in &service.configs {
         mounts.named_file("config", used, compose.configs.get(&used.source), "/")?;
     }
@@ -102,7 +113,8 @@ pub(super) fn translate(translation: &mut Translation<'_>, is_built: bool) -> Re
         && app.role != Role::Once
         && !app.volumes.iter().any(|volume| mounts.has_data(Path::new(&volume.path)))
     {
-        mounts.add_volume("data", Path::new(layout.data));
+        let volume = Volume { name: mounts.volume_names.volume("data"), path: layout.data.to_owned() };
+        mounts.translation.app.volumes.push(volume);
     }
     Ok(mounts.mounted)
 }
@@ -110,6 +122,27 @@ pub(super) fn translate(translation: &mut Translation<'_>, is_built: bool) -> Re
 impl Mounts<'_, '_> {
     fn leave_out(&mut self, target: &Path, reason: &str) {
         self.translation.note(NoteKind::LeftOut, format!("the mount at {}: {reason}", target.display()));
+    }
+
+    /// Keeps the app's files out of commits if this path of the project comes from a variable.
+    fn check_source(&mut self, source: &Path) {
+        if !self.literals.has_project_path(self.translation.project, source) {
+            self.translation.app.interpolated_keys.insert(self.key);
+        }
+    }
+
+    /// The same for a path in the Machine.
+    fn check_target(&mut self, target: &Path) {
+        if !self.literals.has_guest_path(&["/", SECRETS_DIRECTORY], target) {
+            self.translation.app.interpolated_keys.insert(self.key);
+        }
+    }
+
+    fn hide(&mut self, target: PathBuf) {
+        if self.mounted.copies.iter().any(|copy| target.starts_with(&copy.target)) {
+            self.check_target(&target);
+            self.mounted.hidden.push(target);
+        }
     }
 
     /// Whether a database keeps its data at or below this place.
@@ -146,16 +179,16 @@ impl Mounts<'_, '_> {
             ("bind", Some(source)) => self.bind(source, target)?,
             ("volume", _) if is_dependencies => {
                 self.leave_out(&target, "a volume would hide the image's dependencies");
-                self.mounted.hidden.push(target);
+                self.hide(target);
             }
             ("volume", Some(name)) => {
                 self.named_volume(name, mount, &target);
-                self.mounted.hidden.push(target);
+                self.hide(target);
             }
             ("volume", None) if self.has_data(&target) => self.add_volume("data", &target),
             ("volume", None) => {
                 self.leave_out(&target, "the volume has no name, so the image's files stay there");
-                self.mounted.hidden.push(target);
+                self.hide(target);
             }
             (kind, _) => self.leave_out(&target, &format!("the type {kind} has no translation")),
         }
@@ -195,7 +228,11 @@ impl Mounts<'_, '_> {
     }
 
     fn add_volume(&mut self, name: &str, target: &Path) {
-        let volume = Volume { name: self.volume_names.volume(name), path: shown(target) };
+        self.check_target(target);
+        // Any name will do, so one from a variable need not keep the app out of commits.
+        let is_literal = self.literals.has_project_path(self.translation.project, Path::new(name));
+        let name = self.volume_names.volume(if is_literal { name } else { "data" });
+        let volume = Volume { name, path: shown(target) };
         self.translation.app.volumes.push(volume);
     }
 
@@ -286,6 +323,8 @@ impl Mounts<'_, '_> {
             return self.copy(source, target);
         }
         self.file_bytes = bytes;
+        self.check_source(&source);
+        self.check_target(&target);
         if files.iter().all(|file| file.source != source) {
             let text = format!(
                 "gets today's files of {} at {}; writes there do not last",
@@ -334,6 +373,8 @@ impl Mounts<'_, '_> {
     }
 
     fn copy(&mut self, source: PathBuf, target: PathBuf) -> Result<(), Error> {
+        self.check_source(&source);
+        self.check_target(&target);
         for file in self.translation.project.env_files(&source) {
             let file = Copied { target: target.join(file.file_name().unwrap_or_default()), source: file };
             self.env_file(&file)?;
@@ -352,7 +393,7 @@ impl Mounts<'_, '_> {
         app.secrets.insert(secret.clone(), BASE64.encode(format!("{text}\n").as_bytes()));
         app.files.insert(shown(&file.target), Content::Secret(secret));
         for (name, value) in text.lines().filter_map(|line| line.split_once('=')) {
-            self.translation.record_calls(name, value);
+            self.translation.record_calls(name, value, |_| false);
         }
         Ok(())
     }

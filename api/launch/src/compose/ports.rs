@@ -9,6 +9,8 @@ use crate::app::{App, Role};
 use crate::known::{DATA_PORTS, WEB_PORTS};
 use crate::notes::{NoteKind, Notes};
 
+/// The port of a URL with `http://` that names none.
+pub(super) const HTTP: u16 = 80;
 /// Ports of debuggers and of live reloading.
 const DEBUG_PORTS: [u16; 9] = [1234, 2345, 5005, 5678, 5858, 9003, 9229, 9230, 35729];
 /// Further ports that do not serve plain HTTP: SSH, DNS, TLS and gRPC.
@@ -27,14 +29,13 @@ pub(super) struct Called {
     pub(super) has_other_callers: bool,
 }
 
-/// `app.private_ports` already has the ports that its image is known to serve, which are not those of HTTP.
 pub(super) fn assign(app: &mut App, service: &Service, called: &Called, notes: &mut Notes) {
     let tcp = service.ports.iter().filter(|port| port.protocol.as_deref().is_none_or(|name| name == "tcp"));
     let published: Vec<u16> = tcp.map(|port| port.target).collect();
     let exposed = service.expose.iter().filter_map(|port| port.trim_end_matches("/tcp").parse().ok());
     let declared: BTreeSet<u16> = published.iter().copied().chain(exposed).collect();
 
-    let mut ports = BTreeSet::from_iter(app.private_ports.drain(..));
+    let mut ports = BTreeSet::from_iter(app.fastcgi_port);
     if app.role == Role::Once || app.restart == Some("never") {
         ports.clear();
     } else if let Some(known) = app.known {
@@ -71,7 +72,7 @@ pub(super) fn assign(app: &mut App, service: &Service, called: &Called, notes: &
         ports.extend(declared.iter().filter(|port| !DEBUG_PORTS.contains(port)));
         // A URL without a port is a weak hint: in nginx, it can name an upstream that has its own port.
         if ports.is_empty() && called.by_http {
-            ports.insert(80);
+            ports.insert(HTTP);
         }
         if ports.is_empty() && called.is_dependency {
             let text =

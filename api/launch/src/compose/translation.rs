@@ -4,6 +4,7 @@ use std::path::Path;
 
 use serde_json::Value;
 
+use super::literals::{self, Literals};
 use super::model::{Compose, Service};
 use crate::addresses;
 use crate::app::App;
@@ -17,6 +18,8 @@ pub(super) struct Call {
     pub(super) app: String,
     pub(super) port: Option<u16>,
     pub(super) is_http: bool,
+    /// Whether the port stands in the Compose file or in mounted configuration, and not only in a variable.
+    pub(super) is_literal: bool,
 }
 
 pub(super) struct Translation<'a> {
@@ -37,6 +40,14 @@ impl<'a> Translation<'a> {
         self.compose.written(self.name)
     }
 
+    /// Keeps the app's files out of commits, unless the Compose file itself gives `key` this value.
+    pub(super) fn check_literal(&mut self, key: &'static str, value: &str) {
+        let written = key.split('.').fold(self.written(), |table, part| &table[part]);
+        if !literals::is_literal(written, value) {
+            self.app.interpolated_keys.insert(key);
+        }
+    }
+
     pub(super) fn note(&mut self, kind: NoteKind, text: impl Into<String>) {
         self.notes.add(kind, &self.app.name, text);
     }
@@ -47,17 +58,19 @@ impl<'a> Translation<'a> {
 
     /// Returns a value with the hosts that the app should have. `name` is its variable or option.
     pub(super) fn rewrite(&mut self, place: &str, name: &str, value: &str) -> String {
-        self.record_calls(name, value);
+        let literals = Literals::of([self.written()]);
+        self.record_calls(name, value, |port| literals.has_port(port));
         self.hosts.rewrite(&self.app.name, place, name, value, self.notes)
     }
 
-    pub(super) fn record_calls(&mut self, name: &str, value: &str) {
+    pub(super) fn record_calls(&mut self, name: &str, value: &str, is_literal: impl Fn(u16) -> bool) {
         for address in addresses::find(name, value) {
             let app = self.hosts.app(&value[address.host]);
             self.calls.extend(app.map(|app| Call {
                 app: app.to_owned(),
                 port: address.port,
                 is_http: address.is_http,
+                is_literal: address.port.is_some_and(&is_literal),
             }));
         }
     }
@@ -71,7 +84,7 @@ impl<'a> Translation<'a> {
         for line in
             text.lines().filter(|line| !line.trim_start().starts_with(['#', ';']) && line.len() <= 1000)
         {
-            self.record_calls("", line);
+            self.record_calls("", line, |_| true);
             for host in hosts.outside("", line) {
                 let text = format!(
                     "{file} names {host}, a server outside the project; remove it before you inject faults"

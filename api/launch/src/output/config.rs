@@ -1,16 +1,23 @@
 //! Writes the `fly.toml` of an app.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 
 use data_encoding::BASE64;
 use skein_model::sixpn::NAMESERVER;
 
 use super::quoting::{command_line, list, string};
+use super::secrets;
 use crate::app::{App, Content, Dockerfile, Origin, Role};
 use crate::project::{relative, shown};
 
 /// The first line of each `fly.toml` that is written. A file without it is the user's, and is never replaced.
 pub(crate) const MARK: &str = "# Written by `skein launch`. Edit it as you like.";
+
+/// The directory of an app's `fly.toml`, and of the files that are generated with it.
+pub(super) fn directory(app: &App) -> &Path {
+    if app.is_committed() { &app.directory } else { Path::new(secrets::DIRECTORY) }
+}
 
 pub(super) fn dockerfile_name(app: &App) -> String {
     format!("fly.{}.Dockerfile", app.name)
@@ -83,7 +90,7 @@ fn add_origin(file: &mut Sections, app: &App, has_ignore_file: bool) {
         Origin::Build(build) => {
             let (path, target) = match &build.dockerfile {
                 Dockerfile::Existing { path, target } => {
-                    (shown(&relative(&app.directory, path)), target.as_deref())
+                    (shown(&relative(directory(app), path)), target.as_deref())
                 }
                 Dockerfile::Generated { .. } => (dockerfile_name(app), None),
             };

@@ -9,7 +9,7 @@ use crate::error::Error;
 use crate::notes::{NoteKind, Notes};
 use crate::project::Project;
 
-/// The directory of all secrets. Its own `.gitignore` keeps it out of commits.
+/// The directory of all files with secrets or values of variables. Its own `.gitignore` keeps it out of commits.
 pub(super) const DIRECTORY: &str = ".skein";
 
 pub(super) fn path(app: &str) -> PathBuf {

@@ -6,12 +6,17 @@ use crate::error::Error;
 pub(super) fn recipe(facts: &Facts<'_>) -> Result<Option<Recipe>, Error> {
     let project = facts.project;
     let Some(manage) = project.read("manage.py")? else { return Ok(None) };
-    let of_environment = [".venv/bin/python", "venv/bin/python"].into_iter().find(|path| project.has(path));
-    let python = of_environment.filter(|_| !facts.has_dockerfile).unwrap_or("python3");
+    let python = match [".venv/bin/python", "venv/bin/python"].into_iter().find(|path| project.has(path)) {
+        Some(of_environment) if !facts.has_dockerfile => of_environment,
+        Some(_) | None => "python3",
+    };
 
     let file = settings_module(&manage).map(|module| format!("{}.py", module.replace('.', "/")));
     let settings = file.as_ref().map(|file| project.read(file)).transpose()?.flatten();
-    let place = file.filter(|_| settings.is_some()).unwrap_or_else(|| "the settings".to_owned());
+    let place = match &file {
+        Some(file) if settings.is_some() => file,
+        Some(_) | None => "the settings",
+    };
     let settings = settings.unwrap_or_default();
     let has = |part: &str| code_lines(&settings).any(|line| line.contains(part));
 

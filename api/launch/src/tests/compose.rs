@@ -61,7 +61,7 @@ fn renamed_services_and_keys_without_a_translation_are_named() {
     let launch = project().services(json!({
         "db-main": {"image": "redis", "container_name": "cache", "healthcheck": {}, "cap_add": ["ALL"]},
         "db_main": {"image": "postgres"},
-        "job": {"image": "job", "environment": {"A": "postgres://db_main/x", "REDIS_HOST": "cache"}},
+        "job": {"image": "job", "restart": "no", "environment": {"A": "postgres://db_main/x", "REDIS_HOST": "cache"}},
     }));
 
     assert_eq!(
@@ -70,6 +70,7 @@ fn renamed_services_and_keys_without_a_translation_are_named() {
     );
     launch.expect_note(NoteKind::Guessed, "db-main-2: is the service \"db_main\"");
     launch.expect_note(NoteKind::LeftOut, "db-main: no translation for `cap_add`, `healthcheck`");
+    launch.expect_note(NoteKind::LeftOut, "job: `restart: no`");
 }
 
 #[test]
@@ -124,8 +125,9 @@ fn values_of_variables_are_only_in_the_files_of_secrets() {
     let launch = project().translate(Some(&compose(&resolved, &written)), &Options::default()).unwrap();
 
     assert!(!launch.committed().contains("hunter2") && !format!("{:?}", launch.notes).contains("hunter2"));
-    assert_eq!(launch.toml("fly.toml")["env"], json!({"LEVEL": "info", "PLAIN": "a$b"}));
-    assert_eq!(launch.toml("fly.toml")["build"]["args"], json!({"MODE": "dev"}));
+    let app = launch.toml(".skein/fly.app.toml");
+    assert_eq!(app["env"], json!({"LEVEL": "info", "PLAIN": "a$b"}));
+    assert_eq!(app["build"]["args"], json!({"MODE": "dev", "TOKEN": "hunter2"}));
     assert_eq!(
         launch.text(".skein/app.env"),
         "OF_FILE='hunter2'\nPASSED='hunter2'\nURL='redis://:hunter2@cache'\n"
@@ -134,7 +136,7 @@ fn values_of_variables_are_only_in_the_files_of_secrets() {
         launch.init("fly.cache.toml").cmd[2],
         "exec docker-entrypoint.sh redis-server --requirepass \"$COMMAND_WORD_2\""
     );
-    launch.expect_note(NoteKind::LeftOut, "build argument TOKEN");
+    launch.expect_note(NoteKind::Uncommitted, "app: variables decide its `build.args`");
 }
 
 #[test]

@@ -63,7 +63,7 @@ fn users_fly_toml_stays_and_its_production_database_is_withheld() {
     let config = "app = 'store'\nprimary_region = 'fra'\nenv.DB_HOST = 'db.example.com'\nhttp_service.internal_port = 1";
     let launch = Files::new(&[("fly.toml", config)]).translate(None, &Options::default()).unwrap();
 
-    assert_eq!(launch.paths(), ["skein.toml", ".skein/.gitignore", ".skein/store.env"]);
+    assert_eq!(launch.paths(), [".skein/.gitignore", "skein.toml", ".skein/store.env"]);
     assert_eq!(launch.text(".skein/store.env"), "DB_HOST='withheld.invalid'\n");
     assert_eq!(launch.toml("skein.toml")["cluster"]["regions"], json!(["fra", "lhr", "nrt"]));
 }

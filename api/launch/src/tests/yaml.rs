@@ -1,10 +1,10 @@
 //! The check of Compose files.
 
 use super::Files;
-use crate::check_yaml;
+use crate::{Error, check_yaml};
 
-fn check(files: &[(&str, &str)]) -> Result<(), String> {
-    check_yaml(&Files::new(files), &["compose.yaml".into()]).map_err(|error| error.to_string())
+fn check(files: &[(&str, &str)]) -> Result<(), Error> {
+    check_yaml(&Files::new(files), &["compose.yaml".into()])
 }
 
 /// Ten levels of ten aliases each.
@@ -16,12 +16,12 @@ fn nested_aliases() -> String {
 #[test]
 fn anchors_tags_and_several_documents_pass() {
     let text = "---\nx: &a {image: nginx}\nservices:\n  web:\n    <<: *a\n    ports: !reset []\n---\ninclude: [compose.yaml]\n";
-    assert_eq!(check(&[("compose.yaml", text)]), Ok(()));
+    check(&[("compose.yaml", text)]).unwrap();
 }
 
 #[test]
 fn bad_syntax_is_refused_with_its_line() {
-    let error = check(&[("compose.yaml", "services:\n  web:\n\timage: nginx\n")]).unwrap_err();
+    let error = check(&[("compose.yaml", "services:\n  web:\n\timage: nginx\n")]).unwrap_err().to_string();
     assert!(error.starts_with("compose.yaml:3:") && error.contains("tab"), "{error}");
 }
 
@@ -37,7 +37,7 @@ fn excessive_aliases_are_refused_in_each_document_and_file() {
     ] {
         let files =
             [("compose.yaml", &*text), ("parts/a.yaml", "include: [b.yaml]"), ("parts/b.yaml", &aliases)];
-        let error = check(&files).unwrap_err();
+        let error = check(&files).unwrap_err().to_string();
         assert!(error.starts_with(place) && error.contains("aliases"), "{error}");
     }
 }
@@ -45,7 +45,7 @@ fn excessive_aliases_are_refused_in_each_document_and_file() {
 #[test]
 fn file_that_cannot_be_checked_is_refused() {
     for name in ["${PART}.yaml", "oci://example.com/shop"] {
-        let error = check(&[("compose.yaml", &format!("include: ['{name}']"))]).unwrap_err();
+        let error = check(&[("compose.yaml", &format!("include: ['{name}']"))]).unwrap_err().to_string();
         assert!(error.contains("name a local file"), "{error}");
     }
 }

@@ -5,10 +5,10 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
+use fly_toml::quote_word;
 use skein_chaos::explore::FaultKinds;
 
 use crate::chaos::run::args::ProjectArgs;
-use crate::text::shell_word;
 
 /// Each job has a cluster, and a host has names for 100 of them.
 const MAX_JOBS: usize = 64;
@@ -75,9 +75,9 @@ impl ExploreArgs {
     /// The words after `skein chaos` that try the same schedules again, without the options of the project.
     pub(super) fn words(&self, seed: u64) -> String {
         let time = |option: &str, time: Duration| format!("{option} {}s", time.as_secs_f64());
-        let mut words = vec![format!("explore {} --seed {seed}", shell_word(&self.scenario))];
+        let mut words = vec![format!("explore {} --seed {seed}", quote_word(&self.scenario))];
         words.extend(self.time.map(|limit| time("--for", limit)));
-        words.extend(self.faults.iter().map(|kinds| format!("--faults {}", shell_word(&kinds.to_string()))));
+        words.extend(self.faults.iter().map(|kinds| format!("--faults {}", quote_word(&kinds.to_string()))));
         if member_time(MEMBER_TIME) != Ok(self.member_faults) {
             words.push(time("--member-faults", self.member_faults));
         }
