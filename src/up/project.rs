@@ -94,8 +94,10 @@ impl Project {
 
     /// `option` is `[APP=]FILE`.
     fn add_secrets(&mut self, option: &str) -> anyhow::Result<()> {
-        let named = option.split_once('=').filter(|_| !Path::new(option).exists());
-        let (app, file) = named.map_or((None, option), |(app, file)| (Some(app), file));
+        let (app, file) = match option.split_once('=') {
+            Some((app, file)) if !Path::new(option).exists() => (Some(app), file),
+            Some(_) | None => (None, option),
+        };
         let is_meant = |known: &App| app.is_none_or(|app| known.name.as_str() == app);
         ensure!(
             self.apps.iter().any(is_meant),
