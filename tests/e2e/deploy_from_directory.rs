@@ -120,6 +120,31 @@ fn app_runs_from_its_directory_with_secrets_and_a_volume() {
 }
 
 #[test]
+fn app_runs_in_the_directory_whose_files_its_dockerfile_copies_to_workdir_one_by_one() {
+    require!("python3");
+    let cluster = Cluster::up(&["--regions", "iad", "--no-demo"]);
+    let directory = cluster.environment.path().join("project");
+    fs::create_dir_all(directory.join("backend")).unwrap();
+    let dockerfile = "FROM a\nWORKDIR /code\nCOPY backend/main.py .\nCOPY backend/greeting .\n\
+                      CMD [\"python3\", \"main.py\"]";
+    for (name, text) in [
+        ("fly.toml", "app = 'own'"),
+        ("Dockerfile", dockerfile),
+        ("backend/main.py", "import signal; print(open('greeting').read(), flush=True); signal.pause()"),
+        ("backend/greeting", "hello from the backend"),
+    ] {
+        fs::write(directory.join(name), text).unwrap();
+    }
+
+    skein_in(&cluster, &directory, &["deploy"]).expect_success();
+
+    eventually("the app has read its file", TIMEOUT, || {
+        let logs = cluster.skein(&["logs", "-a", "own"]).expect_success();
+        if logs.contains("hello from the backend") { Ok(()) } else { Err(logs) }
+    });
+}
+
+#[test]
 fn ssh_console_works_and_streams_to_outside_addresses_are_refused() {
     if program("tty").is_none() {
         return skipped("terminal", "there is no tty");
