@@ -51,7 +51,8 @@ pub(super) fn assign(app: &mut App, service: &Service, called: &Called, notes: &
             &app.name,
             format!("is a web service, because it publishes port {port}"),
         );
-        if called.has_other_callers || called.is_dependency {
+        if called.has_other_callers || called.is_dependency || called.by_http || called.ports.contains(&port)
+        {
             ports.insert(port);
         }
         for other in

@@ -57,6 +57,16 @@ fn service_gets_the_port_that_another_one_calls_or_that_its_command_sets() {
 }
 
 #[test]
+fn web_service_that_only_a_known_server_calls_gets_a_private_address() {
+    let launch = project().services(json!({
+        "app": web(),
+        "mail": {"image": "axllent/mailpit", "environment": {"MP_WEBHOOK_URL": "http://app:3001/mail"}},
+    }));
+    assert_eq!(launch.toml("fly.toml")["skein"]["addresses"], "both");
+    assert_eq!(launch.toml("fly.toml")["services"][0]["ports"][0]["port"], 3001);
+}
+
+#[test]
 fn renamed_services_and_keys_without_a_translation_are_named() {
     let launch = project().services(json!({
         "db-main": {"image": "redis", "container_name": "cache", "healthcheck": {}, "cap_add": ["ALL"]},
