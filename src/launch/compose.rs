@@ -39,22 +39,27 @@ pub(super) async fn read(directory: &Directory, named: Vec<PathBuf>) -> anyhow::
         )
     })?;
 
-    let config = async |options: &[&str]| {
+    let config = async |options: &[&str], refusal: &str| {
         let files = files.iter().flat_map(|file| [OsStr::new("--file"), file.as_os_str()]);
         let words = ["config", "--format", "json"].iter().chain(options).map(OsStr::new);
         let output = run(program, directory.root(), files.chain(words)).await?;
         let output = output.with_context(|| format!("{} has disappeared", program[0]))?;
         let messages = String::from_utf8_lossy(&output.stderr).trim_end().to_owned();
-        ensure!(
-            output.status.success(),
-            "Compose refuses {}, so nothing is written:\n{messages}",
-            first.display()
-        );
+        ensure!(output.status.success(), "{refusal}:\n{messages}");
         anyhow::Ok((String::from_utf8(output.stdout).context("read the output of Compose")?, messages))
     };
-    let (resolved, warnings) = config(&[]).await?;
+
+    let refusal = format!("Compose refuses {}, so nothing is written", first.display());
+    let (resolved, warnings) = config(&[], &refusal).await?;
+
     // The second run shows which values come from variables. Its warnings are among those of the first.
-    let (written, _) = config(&["--no-interpolate"]).await?;
+    let refusal = format!(
+        "Compose can't show which values of {} come from variables, so nothing is written. Give the key below a \
+         value without a variable",
+        first.display()
+    );
+    let (written, _) = config(&["--no-interpolate"], &refusal).await?;
+
     if !warnings.is_empty() {
         out::note(&warnings);
     }

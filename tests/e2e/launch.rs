@@ -422,12 +422,17 @@ fn files_as_people_save_them_give_the_same_result() {
 #[test]
 fn error_of_compose_passes_through_and_nothing_is_written() {
     require!("docker-compose");
-    let project = Project::new(&[("compose.yaml", format!("{COMPOSE}    prots: []\n"))]);
+    for (line, expected) in [
+        ("prots: []", ["Compose refuses compose.yaml", "prots"]),
+        ("pull_policy: ${POLICY:-always}", ["a value without a variable", "pull_policy"]),
+    ] {
+        let project = Project::new(&[("compose.yaml", format!("{COMPOSE}    {line}\n"))]);
 
-    let error = project.launch("").refused();
+        let error = project.launch("").refused();
 
-    assert!(error.contains("Compose refuses compose.yaml") && error.contains("prots"), "{error}");
-    assert_eq!(project.files().len(), 1);
+        assert!(expected.iter().all(|part| error.contains(part)), "{error}");
+        assert_eq!(project.files().len(), 1);
+    }
 }
 
 #[test]
