@@ -2,14 +2,15 @@
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking, its helpers too")]
 
+#[macro_use]
+#[path = "../support/mod.rs"]
+mod support;
+
 #[path = "../acceptance/database_clients.rs"]
 mod database_clients;
 #[allow(dead_code, reason = "the acceptance tests use the rest")]
 #[path = "../acceptance/install.rs"]
 mod install;
-#[macro_use]
-#[path = "../support/mod.rs"]
-mod support;
 #[allow(dead_code, reason = "the tests of servers use the rest")]
 #[path = "../servers/world.rs"]
 mod world;
