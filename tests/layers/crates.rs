@@ -107,7 +107,7 @@ const MAY_USE: &[(&str, &[&[&str]], &str)] = &[
         ],
         "it simulates decisions, not input and output",
     ),
-    ("skein-bench", &[], "it measures Skein from outside, like the other proxies"),
+    ("skein-bench", &[&["skein-tls"]], "it measures Skein from outside, like the other proxies"),
     ("skein-bench-core", &[&["skein-model", "skein-routing"]], "it measures only the cost of decisions"),
 ];
 
