@@ -16,6 +16,7 @@ pub mod gossip;
 pub mod identity;
 pub mod interface;
 pub mod join;
+mod key_pair;
 pub mod link;
 pub mod local;
 pub mod mesh;

@@ -33,7 +33,7 @@ struct Authority {
 
 impl Authority {
     fn new() -> Self {
-        let key = KeyPair::generate().unwrap();
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let mut params = CertificateParams::default();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         let root = params.self_signed(&key).unwrap().der().clone();
@@ -42,7 +42,7 @@ impl Authority {
 
     /// Replaces the host's certificate. The cluster may refuse this while it elects a leader.
     fn replace(&self, cluster: &Cluster) -> Result<CertificateDer<'static>, String> {
-        let key = KeyPair::generate().unwrap();
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let certificate =
             CertificateParams::new([HOST.to_owned()]).unwrap().signed_by(&key, &self.issuer).unwrap();
         let [chain, private] = ["chain.pem", "key.pem"].map(|name| cluster.environment.path().join(name));

@@ -112,9 +112,10 @@ pub(crate) fn version(program: &str, flag: &str) -> Option<String> {
 
 /// Writes a certificate like Skein's (ECDSA P-256, no intermediate ones) and its key into one file of `directory`.
 pub(super) fn write_certificate(directory: &Path) -> anyhow::Result<PathBuf> {
-    let certified = rcgen::generate_simple_self_signed([HOST.to_owned()])?;
+    let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
+    let certificate = rcgen::CertificateParams::new([HOST.to_owned()])?.self_signed(&key)?;
     let file = directory.join("certificate.pem");
-    std::fs::write(&file, certified.cert.pem() + &certified.signing_key.serialize_pem())?;
+    std::fs::write(&file, certificate.pem() + &key.serialize_pem())?;
     Ok(file)
 }
 

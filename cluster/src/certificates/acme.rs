@@ -14,6 +14,7 @@ use super::authority::{RootError, not_made};
 use super::import::{ImportError, import};
 use crate::backhaul::tls::provider;
 use crate::identity::DataKey;
+use crate::key_pair::new_key;
 
 /// The ALPN protocol of the TLS-ALPN-01 challenge (RFC 8737 section 6.2).
 pub const ACME_ALPN: &str = "acme-tls/1";
@@ -41,7 +42,7 @@ fn params(host: &str) -> Result<CertificateParams, RootError> {
 impl CertificateRequest {
     /// Creates a request for one host name.
     pub fn new(host: &HostName) -> Result<Self, RootError> {
-        let key = KeyPair::generate().map_err(not_made)?;
+        let key = new_key().map_err(not_made)?;
         let request = params(host.as_str())?.serialize_request(&key).map_err(not_made)?;
         Ok(Self { csr: request.der().to_vec(), key })
     }
@@ -75,7 +76,7 @@ pub fn challenge_certificate(host: &HostName, digest: &str) -> Result<Arc<Certif
     }
     let mut params = params(host.as_str())?;
     params.custom_extensions = vec![CustomExtension::new_acme_identifier(&digest)];
-    let key = KeyPair::generate().map_err(not_made)?;
+    let key = new_key().map_err(not_made)?;
     let certificate = params.self_signed(&key).map_err(not_made)?.der().clone();
     let key = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(key.serialized_der().to_vec()));
     // `CertifiedKey::from_der` would reject the unknown critical extension. Its check is not

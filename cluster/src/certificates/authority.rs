@@ -18,6 +18,7 @@ use skein_model::facts::AppAuthority;
 use time::{Duration, OffsetDateTime};
 
 use crate::identity::{DataKey, OpenError, certificate_pem};
+use crate::key_pair::new_key;
 use skein_clock as clock;
 
 /// The file with the key of a saved root, as PKCS#8.
@@ -74,7 +75,7 @@ impl RootCa {
     /// # Errors
     /// [`RootError::NotMade`] if the key or certificate cannot be generated.
     pub fn generate(domain: &str) -> Result<Self, RootError> {
-        let key = KeyPair::generate().map_err(not_made)?;
+        let key = new_key().map_err(not_made)?;
         let mut params = params(&format!("Skein local authority ({domain})"))?;
         params.not_after += Duration::days(365 * ROOT_YEARS);
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
@@ -213,7 +214,7 @@ impl ServerCertificate {
         params: &CertificateParams,
         sign: impl FnOnce(&KeyPair) -> Result<rcgen::Certificate, rcgen::Error>,
     ) -> Result<Self, RootError> {
-        let key = KeyPair::generate().map_err(not_made)?;
+        let key = new_key().map_err(not_made)?;
         let certificate = sign(&key).map_err(not_made)?.der().clone();
         let not_after_ms = u64::try_from(params.not_after.unix_timestamp()).unwrap_or_default() * 1000;
         let key = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(key.serialized_der().to_vec()));

@@ -16,6 +16,7 @@ use ulid::Ulid;
 use x509_parser::extensions::GeneralName;
 
 use super::{AUTHORITY_CONTEXT, DataKey, IdentityError, KEY_FILE, certificate_name, files, sha256};
+use crate::key_pair::new_key;
 use skein_clock as clock;
 
 /// The lifetime of the CA's certificate.
@@ -82,7 +83,7 @@ impl Authority {
     }
 
     fn from_params(mut params: CertificateParams) -> Result<Self, AuthorityError> {
-        let key = KeyPair::generate().map_err(not_made)?;
+        let key = new_key().map_err(not_made)?;
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         let certificate = params.self_signed(&key).map_err(not_made)?.der().clone();
@@ -205,7 +206,7 @@ impl std::fmt::Debug for NodeKey {
 impl NodeKey {
     /// Generates a new key without storing it.
     pub fn generate() -> Result<Self, AuthorityError> {
-        Ok(Self(KeyPair::generate().map_err(not_made)?))
+        Ok(Self(new_key().map_err(not_made)?))
     }
 
     /// Loads the key from `data_dir`, or generates one and stores it there. A join that is repeated
