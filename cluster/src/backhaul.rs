@@ -35,6 +35,7 @@ mod window;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{SocketAddr, UdpSocket};
+use std::pin::pin;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
@@ -249,8 +250,8 @@ impl Backhaul {
         shared.links.set_addresses(addresses);
     }
 
-    /// Sets whether a peer is dialled only when there is something to send, and until it has answered. Otherwise this node
-    /// stays connected to all peers.
+    /// Sets whether a peer is dialled only when there is something to send, and until it has answered. Unused
+    /// connections then end. Otherwise this node stays connected to all peers.
     pub fn connect_on_demand(&self, is_on_demand: bool) {
         self.0
             .connects_on_demand
@@ -317,16 +318,16 @@ impl Backhaul {
     ///
     /// # Errors
     /// The same as [`Self::open`].
-    pub async fn open_with(
+    pub fn open_with(
         &self,
         to: NodeNumber,
         preamble: Preamble,
         frames: impl IntoIterator<Item = Frame>,
-    ) -> Result<FrameStream, OpenError> {
+    ) -> impl Future<Output = Result<FrameStream, OpenError>> + Send {
         let timeout = Duration::from_millis(u64::from(preamble.deadline_ms));
         let app = Some(preamble.app);
         let open = std::iter::once(Frame::Open(Open::Request(Box::new(preamble))));
-        self.open_stream(to, timeout, Priority::Small, app, open.chain(frames)).await
+        self.open_stream(to, timeout, Priority::Small, app, open.chain(frames))
     }
 
     /// Opens a stream for a connection from a Machine of this node, which leaves the cluster at node `to`.
@@ -460,22 +461,26 @@ impl Backhaul {
         shared.stop_delivery.cancel();
     }
 
-    async fn open_stream(
+    fn open_stream(
         &self,
         to: NodeNumber,
         timeout: Duration,
         priority: Priority,
         app: Option<AppId>,
         frames: impl IntoIterator<Item = Frame>,
-    ) -> Result<FrameStream, OpenError> {
-        let peer = self.0.peers.load().get(&to).cloned().ok_or(OpenError::Unknown(to))?;
-        let opening = async {
-            let mut stream = peer.open(&self.0, app).await?;
-            stream.send.prioritize(priority);
-            stream.send.send_all(frames).await?;
-            Ok(stream)
-        };
-        tokio::time::timeout(timeout, opening).await.map_err(|_| OpenError::Timeout(peer.label()))?
+    ) -> impl Future<Output = Result<FrameStream, OpenError>> + Send {
+        let chunks = stream::encode(frames);
+        async move {
+            let peer = self.0.peers.load().get(&to).cloned().ok_or(OpenError::Unknown(to))?;
+            // Pinned here, since `timeout` would copy the future.
+            let opening = pin!(async {
+                let mut stream = peer.open(&self.0, app).await?;
+                stream.send.prioritize(priority);
+                stream.send.send_encoded(chunks).await?;
+                Ok(stream)
+            });
+            tokio::time::timeout(timeout, opening).await.map_err(|_| OpenError::Timeout(peer.label()))?
+        }
     }
 }
 

@@ -1,10 +1,12 @@
 //! Keeps the cluster store's address of this node up to date, and detects a second process with the same identity, as a
 //! copied data directory causes. Of two such processes, one ends.
 
+use std::collections::BTreeSet;
 use std::future::pending;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use skein_cluster::backhaul::PeerReport;
 use skein_cluster::{Backhaul, DuplicateProcess};
 use skein_model::facts::{Command, Entrance, Facts, OPERATIONS_LEVEL};
 use skein_model::wire::Query;
@@ -18,6 +20,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The interval at which another node is asked for the address that its cluster store has for this node.
 const CHECK_INTERVAL: Duration = Duration::from_secs(3);
+const POLLED_IN_LARGE_CLUSTER: usize = 3;
 
 /// Fails if another process with this node's identity answers at the address that the cluster store has for this node.
 ///
@@ -100,10 +103,12 @@ async fn poll_other_nodes(
     let mut last = number;
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
-        let state = cluster_store.state();
-        let others = || state.nodes().map(|node| node.number).filter(|other| *other != number);
-        let Some(next) = others().find(|other| *other > last).or_else(|| others().next()) else { continue };
+        let others = nodes_to_poll(backhaul.proximity().report(), cluster_store.state().is_large_cluster());
+        let Some(next) = others.iter().find(|other| **other > last).or(others.first()).copied() else {
+            continue;
+        };
         last = next;
+
         // A node that does not answer is asked again in a later round.
         let Ok(answer) = backhaul.ask(next, Query::ListenAddress, CHECK_INTERVAL).await else { continue };
         if let Ok(other_address) = codec::decode::<SocketAddr>(&answer)
@@ -113,6 +118,16 @@ async fn poll_other_nodes(
             return other_address;
         }
     }
+}
+
+/// In a large cluster, these are a few near nodes that are connected anyway. Otherwise all pairs of nodes would connect.
+fn nodes_to_poll(mut peers: Vec<PeerReport>, is_large_cluster: bool) -> BTreeSet<NodeNumber> {
+    if is_large_cluster {
+        peers.retain(|peer| peer.connected);
+        peers.sort_by_key(|peer| (peer.rtt, peer.node));
+        peers.truncate(POLLED_IN_LARGE_CLUSTER);
+    }
+    peers.into_iter().map(|peer| peer.node).collect()
 }
 
 async fn update_cluster_store(
@@ -147,5 +162,27 @@ async fn update_cluster_store(
         if changed.is_err() {
             return pending().await;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn large_cluster_polls_the_nearest_connected_nodes_and_a_small_one_all() {
+        let peer = |node: u32| PeerReport {
+            node: NodeNumber(node),
+            rtt: Duration::from_millis(100 - u64::from(node)),
+            measured: false,
+            heard_ago: None,
+            connected: node.is_multiple_of(2),
+            suspect: false,
+            refused_requests: 0,
+        };
+        let peers = Vec::from_iter((1..=9).map(peer));
+
+        assert_eq!(nodes_to_poll(peers.clone(), true), [4, 6, 8].map(NodeNumber).into());
+        assert_eq!(nodes_to_poll(peers, false).len(), 9);
     }
 }

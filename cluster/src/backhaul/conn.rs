@@ -40,6 +40,8 @@ pub(super) struct Conn {
     pub(super) since: Instant,
     /// The peer has sent a datagram or opened a stream, so it has not refused this node.
     pub(super) accepted: AtomicBool,
+    /// The connection has not been used for a while. This end sends nothing new on it, and lets it time out.
+    pub(super) is_retired: AtomicBool,
     pub(super) streams: Arc<Streams>,
     pub(super) udp_share: Share,
     pub(super) reads_compressed_gossip: bool,
@@ -65,6 +67,7 @@ impl Conn {
             dialled_by,
             since,
             accepted: AtomicBool::new(false),
+            is_retired: AtomicBool::new(false),
             streams,
             udp_share: Share::new(since),
             reads_compressed_gossip: protocol.as_deref() == Some(ZSTD_ALPN),
@@ -73,6 +76,11 @@ impl Conn {
 
     pub(super) fn id(&self) -> usize {
         self.connection.stable_id()
+    }
+
+    /// Whether a stream is open, or the connection has carried more than probes since the last call.
+    pub(super) fn take_use(&self) -> bool {
+        self.streams.was_used.swap(false, Ordering::Relaxed) || self.streams.count.load(Ordering::Relaxed) > 0
     }
 }
 

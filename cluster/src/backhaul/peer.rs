@@ -167,6 +167,17 @@ impl Peer {
         self.current.load().as_ref().is_some_and(|current| current.id() == conn.id())
     }
 
+    /// Stops or resumes the use of a connection for sending. It is not closed, since the peer may just be opening a stream.
+    pub(super) fn set_retired(&self, conn: &Conn, is_retired: bool) {
+        if conn.is_retired.load(Ordering::Relaxed) == is_retired {
+            return;
+        }
+
+        conn.is_retired.store(is_retired, Ordering::Relaxed);
+        self.with_conns(|conns| self.current.store(preferred(conns)));
+        self.changed.notify_waiters();
+    }
+
     /// Removes a connection. Returns whether it was the connection used for sending.
     fn remove_connection(&self, removed: &Conn) -> bool {
         let was_current = self.with_conns(|conns| {
@@ -200,8 +211,10 @@ impl Peer {
 /// Returns the connection to use for sending: the newest, or, of two that were dialled
 /// simultaneously, the connection dialled by the lower number.
 fn preferred(conns: &[Arc<Conn>]) -> Option<Arc<Conn>> {
-    let alive = conns.iter().filter(|conn| conn.connection.close_reason().is_none());
-    alive.cloned().reduce(|older, newer| {
+    let usable = conns
+        .iter()
+        .filter(|conn| conn.connection.close_reason().is_none() && !conn.is_retired.load(Ordering::Relaxed));
+    usable.cloned().reduce(|older, newer| {
         let lower = older.dialled_by < newer.dialled_by;
         if lower && dialled_simultaneously(&older, &newer) { older } else { newer }
     })

@@ -173,12 +173,22 @@ pub(super) async fn serve_connection(
     let mut message_limit = limit(endpoint::MESSAGE_STREAMS);
     let sleep = tokio::time::sleep_until(clock::now().into());
     tokio::pin!(sleep);
+    let mut used_at = clock::now();
     loop {
         if probes.is_on_demand() && !*shared.connects_on_demand.borrow() {
             probes.end_on_demand();
         }
         let intervals = (shared.config.probe_busy, shared.probe_idle());
         let now = clock::now();
+        if !probes.is_on_demand() || conn.take_use() {
+            used_at = now;
+        }
+        // Only probes can end the wait for a peer that owes an answer.
+        let is_unused = now - used_at >= shared.config.retire_after;
+        if !is_unused || !status.detector.is_waiting() {
+            peer.set_retired(conn, is_unused);
+        }
+
         let changed = peer.changed.notified();
         let is_current = peer.is_current(conn);
         let due = probes.next_due(conn, is_current, status, intervals, now);
@@ -262,7 +272,11 @@ fn handle_datagram(
             handlers.inbound.udp(peer.number, message);
         }
     };
-    match Datagram::decode(bytes) {
+    let datagram = Datagram::decode(bytes);
+    if !matches!(datagram, Some(Datagram::Ping(_) | Datagram::Pong(_))) {
+        conn.streams.record_use();
+    }
+    match datagram {
         Some(Datagram::Ping(number)) => {
             // This fails only if the connection is lost.
             let _ = conn.connection.send_datagram(Datagram::Pong(number).encode());

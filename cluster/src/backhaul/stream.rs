@@ -7,6 +7,7 @@ use std::io;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
+use std::time::Instant;
 
 use bytes::{Buf, Bytes, BytesMut};
 use quinn::{ReadError, RecvStream, SendStream, VarInt, WriteError};
@@ -153,8 +154,8 @@ impl FrameSender {
     ///
     /// This method is not cancel safe: if the future is dropped during the write, the stream is
     /// reset, because a part of the frame may have been sent.
-    pub async fn send(&mut self, frame: Frame) -> Result<(), StreamError> {
-        self.send_all([frame]).await
+    pub fn send(&mut self, frame: Frame) -> impl Future<Output = Result<(), StreamError>> + Send {
+        self.send_all([frame])
     }
 
     /// Sends frames in one write. Fails if the peer does not read this stream and the connection
@@ -162,24 +163,27 @@ impl FrameSender {
     ///
     /// # Errors
     /// The same as [`Self::send`].
-    pub async fn send_all(&mut self, frames: impl IntoIterator<Item = Frame>) -> Result<(), StreamError> {
-        let mut chunks = Vec::new();
-        let mut bytes = Vec::with_capacity(INITIAL_CAPACITY);
-        for frame in frames {
-            push_chunks(frame, &mut bytes, &mut chunks);
-        }
-        if !bytes.is_empty() {
-            chunks.push(Bytes::from(bytes));
-        }
+    pub fn send_all(
+        &mut self,
+        frames: impl IntoIterator<Item = Frame>,
+    ) -> impl Future<Output = Result<(), StreamError>> + Send {
+        self.send_encoded(encode(frames))
+    }
+
+    pub(super) async fn send_encoded(&mut self, mut chunks: Vec<Bytes>) -> Result<(), StreamError> {
         // The stream is taken out during the write, so that it is reset if this future is dropped.
         let mut outgoing = self.0.take().ok_or(StreamError::Closed)?;
         let streams = Arc::clone(outgoing.streams());
-        tokio::select! {
-            biased;
-            written = outgoing.write_all(&mut chunks) => written?,
-            () = streams.unread.until_reset_needed() => {
-                tracing::info!("a stream was reset: its reader has paused, and other streams need the buffer space");
-                return Err(StreamError::Closed);
+        {
+            let writing = pin!(outgoing.write_all(&mut chunks));
+            let reset_needed = pin!(streams.unread.until_reset_needed());
+            tokio::select! {
+                biased;
+                written = writing => written?,
+                () = reset_needed => {
+                    tracing::info!("a stream was reset: its reader has paused, and other streams need the buffer space");
+                    return Err(StreamError::Closed);
+                }
             }
         }
         self.0 = Some(outgoing);
@@ -248,6 +252,19 @@ impl FrameSender {
     }
 }
 
+/// Encodes frames for one write. Frames are large, so a future that kept them would be costly to move.
+pub(super) fn encode(frames: impl IntoIterator<Item = Frame>) -> Vec<Bytes> {
+    let mut chunks = Vec::new();
+    let mut bytes = Vec::with_capacity(INITIAL_CAPACITY);
+    for frame in frames {
+        push_chunks(frame, &mut bytes, &mut chunks);
+    }
+    if !bytes.is_empty() {
+        chunks.push(Bytes::from(bytes));
+    }
+    chunks
+}
+
 /// Encodes a frame into `bytes`. Large data is not copied: `bytes` and then the data are moved to
 /// `chunks`.
 fn push_chunks(mut frame: Frame, bytes: &mut Vec<u8>, chunks: &mut Vec<Bytes>) {
@@ -267,6 +284,8 @@ pub struct FrameReceiver {
     /// `None` after the switch to raw bytes.
     stream: Option<RecvStream>,
     buffer: BytesMut,
+    /// Since when the rest of the frame in `buffer` is awaited.
+    waits_since: Option<Instant>,
     state: ReceiveState,
     reads: Reads,
 }
@@ -282,7 +301,7 @@ struct Reads {
 impl Reads {
     fn record(&mut self, stream: &RecvStream, length: usize) {
         if let Some(credits) = &self.in_flight.streams.credits {
-            self.window.record(length, stream.id(), credits, (clock::now(), self.status.detector.rtt()));
+            self.window.record(length, stream.id(), credits, || (clock::now(), self.status.detector.rtt()));
         }
     }
 }
@@ -301,7 +320,7 @@ impl FrameReceiver {
     pub(super) fn new(stream: RecvStream, status: Arc<PeerStatus>, in_flight: Arc<InFlight>) -> Self {
         let state = ReceiveState::Frames { complete: false };
         let reads = Reads { window: ReceiveWindow::default(), status, in_flight };
-        Self { stream: Some(stream), buffer: BytesMut::new(), state, reads }
+        Self { stream: Some(stream), buffer: BytesMut::new(), waits_since: None, state, reads }
     }
 
     pub fn link_wait(&self) -> LinkWait {
@@ -319,46 +338,58 @@ impl FrameReceiver {
     ///
     /// # Errors
     /// [`StreamError`]. Later calls return the same error.
-    pub async fn next(&mut self) -> Result<Option<Frame>, StreamError> {
-        let result = self.advance().await;
-        match &result {
-            Ok(Some(frame)) => self.state = ReceiveState::Frames { complete: ends_message(frame) },
-            Ok(None) => self.state = ReceiveState::Ended,
-            Err(error) => {
-                self.state = ReceiveState::Broken(error.clone());
-                self.stop(if matches!(error, StreamError::InvalidFrame(_)) {
-                    INVALID_FRAME
-                } else {
-                    CANCELLED
-                });
-            }
-        }
-        result
+    pub fn next(&mut self) -> impl Future<Output = Result<Option<Frame>, StreamError>> + Send + '_ {
+        std::future::poll_fn(|cx| self.poll_next(cx))
     }
 
-    async fn advance(&mut self) -> Result<Option<Frame>, StreamError> {
+    /// As [`Self::next`].
+    pub fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Frame>, StreamError>> {
+        let polled = self.poll_frame(cx);
+        match &polled {
+            Poll::Pending => {}
+            Poll::Ready(Ok(Some(frame))) => {
+                self.state = ReceiveState::Frames { complete: ends_message(frame) }
+            }
+            Poll::Ready(Ok(None)) => self.state = ReceiveState::Ended,
+            Poll::Ready(Err(error)) => {
+                self.state = ReceiveState::Broken(error.clone());
+                let is_invalid = matches!(error, StreamError::InvalidFrame(_));
+                self.stop(if is_invalid { INVALID_FRAME } else { CANCELLED });
+            }
+        }
+        polled
+    }
+
+    fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Frame>, StreamError>> {
         let complete = match &self.state {
             ReceiveState::Frames { complete } => *complete,
-            ReceiveState::Ended => return Ok(None),
-            ReceiveState::Broken(error) => return Err(error.clone()),
+            ReceiveState::Ended => return Poll::Ready(Ok(None)),
+            ReceiveState::Broken(error) => return Poll::Ready(Err(error.clone())),
         };
+
         loop {
             if let Some(frame) = Frame::decode(&mut self.buffer)? {
-                return Ok(Some(frame));
+                return Poll::Ready(Ok(Some(frame)));
             }
+
             let stream = self.stream.as_mut().ok_or(StreamError::Closed)?;
-            let waits_since = (!self.buffer.is_empty()).then(clock::now);
-            match stream.read_chunk(MAX_DATA, true).await? {
-                Some(chunk) => {
-                    if let Some(since) = waits_since {
-                        self.reads.in_flight.record_wait(clock::now() - since);
-                    }
-                    self.reads.record(stream, chunk.bytes.len());
-                    self.buffer.extend_from_slice(&chunk.bytes);
+            // The stream keeps the waker, so the future need not be kept.
+            let Poll::Ready(chunk) = pin!(stream.read_chunk(MAX_DATA, true)).poll(cx)? else {
+                if !self.buffer.is_empty() {
+                    self.waits_since.get_or_insert_with(clock::now);
                 }
-                None if complete && self.buffer.is_empty() => return Ok(None),
-                None => return Err(StreamError::Truncated),
+                return Poll::Pending;
+            };
+            let Some(chunk) = chunk else {
+                let has_ended = complete && self.buffer.is_empty();
+                return Poll::Ready(if has_ended { Ok(None) } else { Err(StreamError::Truncated) });
+            };
+
+            if let Some(since) = self.waits_since.take() {
+                self.reads.in_flight.record_wait(clock::now() - since);
             }
+            self.reads.record(stream, chunk.bytes.len());
+            self.buffer.extend_from_slice(&chunk.bytes);
         }
     }
 

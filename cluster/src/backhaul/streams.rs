@@ -1,7 +1,7 @@
 //! What the streams of one connection share.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use skein_model::AppId;
@@ -18,6 +18,8 @@ use skein_clock as clock;
 pub(super) struct Streams {
     /// The number of open streams, whichever node opened them.
     pub(super) count: AtomicUsize,
+    /// Whether the connection has carried more than probes since this was last cleared.
+    pub(super) was_used: AtomicBool,
     /// Beyond this number, streams are left to the queries between nodes.
     max_requests: usize,
     pub(super) unread: Unread,
@@ -41,6 +43,7 @@ impl Streams {
     ) -> Arc<Self> {
         Arc::new(Self {
             count: AtomicUsize::new(0),
+            was_used: AtomicBool::new(false),
             max_requests: max_streams as usize / 4 * 3,
             unread,
             credits,
@@ -50,6 +53,14 @@ impl Streams {
             deliveries: TaskTracker::new(),
             undelivered: TaskTracker::new(),
         })
+    }
+
+    /// Keeps a connection on demand open.
+    pub(super) fn record_use(&self) {
+        // Load first: a store for each stream would dirty the cache line.
+        if !self.was_used.load(Ordering::Relaxed) {
+            self.was_used.store(true, Ordering::Relaxed);
+        }
     }
 
     /// Whether the link has no room for another request of `app`.
@@ -70,6 +81,7 @@ pub(super) struct InFlight {
 impl InFlight {
     pub(super) fn new(streams: &Arc<Streams>) -> Arc<Self> {
         streams.count.fetch_add(1, Ordering::Relaxed);
+        streams.record_use();
         Arc::new(Self { streams: Arc::clone(streams), waited_us: AtomicU64::new(0) })
     }
 

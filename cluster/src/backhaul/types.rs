@@ -96,6 +96,9 @@ pub struct BackhaulConfig {
     /// The longest interval between probes of an idle peer. With few peers the interval is shorter, and
     /// with connections on demand it is twice as long. Default 15 s.
     pub probe_idle: Duration,
+    /// With connections on demand, one that has carried nothing but probes for this time is left to time out. Default
+    /// 60 s.
+    pub retire_after: Duration,
     /// The number of streams that a peer may have open at once. Default 65,536.
     pub streams: u32,
     /// The receive window of a connection, in bytes. Unread streams get at most three quarters of
@@ -122,6 +125,7 @@ impl BackhaulConfig {
             silence_timeout: Duration::from_secs(60),
             probe_busy: Duration::from_millis(250),
             probe_idle: Duration::from_secs(15),
+            retire_after: Duration::from_secs(60),
             streams: 65_536,
             connection_window: 1 << 30,
             simulates_distances: false,

@@ -94,18 +94,30 @@ impl ReceiveWindow {
         length: usize,
         stream: StreamId,
         credits: &Credits,
-        (now, rtt): (Instant, Duration),
+        now_and_rtt: impl FnOnce() -> (Instant, Duration),
     ) {
+        // Most streams end before their first credit, and need no clock.
+        if !self.is_credit_due(length) {
+            self.read += length as u64;
+            return;
+        }
+
+        let (now, rtt) = now_and_rtt();
         if let Some(offset) = self.advance(length, &credits.spare, now, rtt) {
             lock(&credits.unsent).insert(stream.into(), offset);
             credits.has_unsent.notify_one();
         }
     }
 
+    fn is_credit_due(&self, length: usize) -> bool {
+        self.read + length as u64 - self.credited >= u64::from(self.size() / CREDITS_PER_WINDOW)
+    }
+
     fn advance(&mut self, length: usize, spare: &Arc<Semaphore>, now: Instant, rtt: Duration) -> Option<u64> {
         let size = self.size();
+        let is_due = self.is_credit_due(length);
         self.read += length as u64;
-        if self.read - self.credited < u64::from(size / CREDITS_PER_WINDOW) {
+        if !is_due {
             return None;
         }
         let (began_at, began_read) = *self.began.get_or_insert((now, 0));

@@ -10,31 +10,18 @@ use http::{HeaderMap, HeaderName, HeaderValue};
 use http_body::{Body, Frame as BodyFrame};
 use skein_cluster::backhaul::{FrameReceiver, FrameSender, StreamError};
 use skein_model::wire::{Frame, MAX_DATA};
-use tokio_util::sync::ReusableBoxFuture;
 
 use crate::body::error::BodyError;
 
-type Received = (FrameReceiver, Result<Option<Frame>, StreamError>);
-
+#[derive(Debug)]
 pub(crate) struct FrameBody {
-    next: ReusableBoxFuture<'static, Received>,
-    done: bool,
-}
-
-impl std::fmt::Debug for FrameBody {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("FrameBody").field("done", &self.done).finish_non_exhaustive()
-    }
-}
-
-async fn receive(mut receiver: FrameReceiver) -> Received {
-    let frame = receiver.next().await;
-    (receiver, frame)
+    /// `None` after the end of the body.
+    receiver: Option<FrameReceiver>,
 }
 
 impl FrameBody {
     pub(crate) fn new(receiver: FrameReceiver) -> Self {
-        Self { next: ReusableBoxFuture::new(receive(receiver)), done: false }
+        Self { receiver: Some(receiver) }
     }
 }
 
@@ -47,26 +34,22 @@ impl Body for FrameBody {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<BodyFrame<Bytes>, BodyError>>> {
         loop {
-            if self.done {
-                return Poll::Ready(None);
-            }
-            let (receiver, frame) = ready!(self.next.poll(cx));
-            match frame {
+            let Some(receiver) = &mut self.receiver else { return Poll::Ready(None) };
+            match ready!(receiver.poll_next(cx)) {
                 Ok(Some(Frame::Data(data))) => {
-                    self.next.set(receive(receiver));
                     if !data.is_empty() {
                         return Poll::Ready(Some(Ok(BodyFrame::data(data))));
                     }
                 }
                 Ok(Some(Frame::Trailers(trailers))) => {
-                    self.done = true;
+                    self.receiver = None;
                     if !trailers.is_empty() {
                         return Poll::Ready(Some(Ok(BodyFrame::trailers(to_map(&trailers)))));
                     }
                 }
                 // A reset, an unexpected frame, or an end without trailers.
                 Ok(_) | Err(_) => {
-                    self.done = true;
+                    self.receiver = None;
                     return Poll::Ready(Some(Err(BodyError::Upstream)));
                 }
             }
@@ -74,7 +57,7 @@ impl Body for FrameBody {
     }
 
     fn is_end_stream(&self) -> bool {
-        self.done
+        self.receiver.is_none()
     }
 }
 

@@ -177,8 +177,8 @@ async fn exchange(
                 biased;
                 answered = &mut answered => break answered,
                 // The edge has lost its client or given up the attempt. Returning closes the connection to
-                // the Machine.
-                error = sender.stopped() => return Err(SendBodyError::Stream(error)),
+                // the Machine. Most responses come within the delay, and save the cost of watching for this.
+                error = sender.stopped(), if admitted_frame.is_none() => return Err(SendBodyError::Stream(error)),
                 () = interim.arrived() => {}
                 () = &mut delay, if admitted_frame.is_some() => {}
             }

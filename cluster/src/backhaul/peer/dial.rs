@@ -106,7 +106,11 @@ impl Peer {
 
         let mut may_retry = true;
         loop {
-            let conn = self.connect(shared).await?;
+            let conn = match self.current.load_full() {
+                Some(conn) => conn,
+                // Boxed: this future is large, and most streams find a connection.
+                None => Box::pin(self.connect(shared)).await?,
+            };
             if app.is_some_and(|app| conn.streams.is_full_for(app)) {
                 count(&self.status.refused_requests);
                 return Err(OpenError::Full(self.label()));
@@ -322,6 +326,7 @@ impl Peer {
         if self.status.is_stalled(clock::now()) {
             return count(&shared.counters.gossip_dropped);
         }
+        conn.streams.record_use();
         let should_compress = conn.reads_compressed_gossip && !fits(&conn, &message);
         let compressed = should_compress.then(|| compression::compress(&message)).flatten();
         let is_compressed = compressed.is_some();
@@ -352,6 +357,7 @@ impl Peer {
         };
         let now = clock::now();
         self.status.record_use(now);
+        conn.streams.record_use();
         if self.status.is_stalled(now)
             || !conn.udp_share.take(
                 message.len() + DATAGRAM_OVERHEAD,

@@ -72,6 +72,59 @@ async fn peer_on_demand_is_dialled_for_a_query_and_then_until_it_answers() {
     a.until_connected(3).await;
 }
 
+/// Nodes whose connections on demand end about 1.5 s after their last use.
+fn nodes_that_retire_connections<const N: usize>(cluster: &mut Cluster) -> [Node; N] {
+    let nodes = std::array::from_fn(|index| {
+        let identity = cluster.identity(index as u32 + 1);
+        cluster.start(identity, |config| {
+            config.probe_idle = Duration::from_millis(50);
+            config.retire_after = Duration::from_millis(500);
+            config.silence_timeout = Duration::from_secs(1);
+        })
+    });
+    for node in &nodes {
+        node.backhaul.connect_on_demand(true);
+        node.backhaul.set_peers(&cluster.peers);
+    }
+    nodes
+}
+
+#[tokio::test]
+async fn unused_connection_on_demand_ends_and_a_used_one_stays() {
+    let mut cluster = Cluster::new();
+    let [a, b, _c] = nodes_that_retire_connections(&mut cluster);
+    a.echo(3, "all the time").await.unwrap();
+    let used = a.conns(3)[0].id();
+    a.echo(2, "once").await.unwrap();
+
+    let still_open = || {
+        a.backhaul.send_gossip(number(3), Bytes::from_static(b"news"));
+        a.conns(2).len() + b.conns(1).len()
+    };
+    eventually(still_open, |open| *open == 0).await;
+
+    assert_eq!(Vec::from_iter(a.conns(3).iter().map(|conn| conn.id())), [used]);
+    assert!(!a.report(2).suspect && !b.report(1).suspect);
+    assert_eq!(a.backhaul.counts().lost_connections, 0);
+    assert_eq!(b.echo(1, "again").await.unwrap(), "\u{2}again");
+}
+
+#[tokio::test]
+async fn retired_connection_serves_a_peer_that_still_uses_it() {
+    let mut cluster = Cluster::new();
+    let [a, b] = nodes_that_retire_connections(&mut cluster);
+    a.echo(2, "connects").await.unwrap();
+    // As a node of an earlier version does, b keeps its connections.
+    b.backhaul.connect_on_demand(false);
+    let conn = a.conns(2).remove(0);
+    eventually(|| conn.is_retired.load(Ordering::Relaxed), |is_retired| *is_retired).await;
+
+    assert_eq!(b.echo(1, "late").await.unwrap(), "\u{2}late");
+
+    assert!(conn.connection.close_reason().is_none());
+    assert_eq!(b.backhaul.counts().lost_connections, 0);
+}
+
 #[tokio::test]
 async fn unused_link_is_measured_once_the_cluster_is_small() {
     let mut cluster = Cluster::new();

@@ -1,7 +1,7 @@
 //! An attempt at a Machine of another node: opens a stream to the node, sends the request, and reads the
 //! frames of the response.
 
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::time::Instant;
 
 use http::header::EXPECT;
@@ -254,7 +254,8 @@ impl Attempt<'_> {
         // node is suspect, even without an alternative. Later attempts fail at once while it stays suspect.
         let is_dead = cluster_view.nodes.get(&node).is_some_and(|node| !node.alive);
         let timeout = || Err(OpenError::Timeout(state.backhaul.label(node)));
-        let opening = async {
+        // Pinned here, since `select!` would copy the future.
+        let opening = pin!(async {
             // The routing has waited for a link that is only late. This one is its last resort, or leads to a relay.
             let is_risky = self.request.repetition() == Repetition::Unsafe
                 && (target.via.is_some() || state.peers.suspect(node))
@@ -263,7 +264,7 @@ impl Attempt<'_> {
                 return timeout();
             }
             state.backhaul.open_with(node, preamble, frames).await
-        };
+        });
 
         let mut is_budget_charged = false;
         let opened = tokio::select! {
