@@ -40,7 +40,7 @@ use skein_model::edges::EdgeReport;
 use skein_model::key::NodeRecord;
 use skein_model::record::MachineRecord;
 use skein_model::room::Room;
-use skein_model::{MachineId, NodeNumber};
+use skein_model::{MachineId, NodeNumber, RegionCode};
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use view::GossipView;
@@ -242,6 +242,11 @@ impl Gossip {
     /// waits longer for the heartbeats of others. All nodes have to agree on this.
     pub fn set_large(&self, is_large: bool) {
         self.shared.with_own(|own| own.is_large = is_large);
+    }
+
+    /// Sets the regions of all nodes, so that this node knows its neighbours before it has heard of them.
+    pub fn set_regions(&self, regions: BTreeMap<NodeNumber, RegionCode>) {
+        self.shared.with_own(|own| own.regions = regions);
     }
 
     /// Publishes an entry that no node can decode, or withdraws it. `skein chaos` injects it.

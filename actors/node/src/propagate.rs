@@ -53,7 +53,16 @@ pub(super) fn apply_nodes(
     gossip.set_large(is_large);
     backhaul.set_peers(&peers);
     links.update_peers(state, own);
+    gossip.set_regions(state.nodes().map(|node| (node.number, node.region)).collect());
     gossip.set_seeds(others().map(|node| node.number).collect());
+}
+
+/// Whether [`apply_nodes`] would do the same for both. Most entries change no node, and it is costly for many nodes.
+fn has_same_nodes(before: &Facts, after: &Facts) -> bool {
+    before.nodes().eq(after.nodes())
+        && before.fenced() == after.fenced()
+        && before.level() == after.level()
+        && before.settings().is_some() == after.settings().is_some()
 }
 
 /// Follows the cluster store's nodes, and their deaths, until cancelled.
@@ -67,20 +76,24 @@ pub(super) async fn nodes(
 ) {
     let mut states = cluster_store.watch();
     let mut members = gossip.members();
+    let mut applied: Option<Arc<Facts>> = None;
     states.mark_changed();
     loop {
         tokio::select! {
-                    () = cancel.cancelled() => return,
-                    changed = states.changed() => {
-                        if changed.is_err() {
-                            return;
-                        }
-                        let (_, state) = states.borrow_and_update().clone();
-        backhaul.set_membership(Arc::clone(&state), cluster_store.status().voters);
-                        apply_nodes(&state, own, &backhaul, &links, &gossip);
-                    }
-                    Ok(()) = members.changed() => {}
+            () = cancel.cancelled() => return,
+            changed = states.changed() => {
+                if changed.is_err() {
+                    return;
                 }
+                let (_, state) = states.borrow_and_update().clone();
+                backhaul.set_membership(Arc::clone(&state), cluster_store.status().voters);
+                if !applied.is_some_and(|applied| has_same_nodes(&applied, &state)) {
+                    apply_nodes(&state, own, &backhaul, &links, &gossip);
+                }
+                applied = Some(state);
+            }
+            Ok(()) = members.changed() => {}
+        }
         let known = members.borrow_and_update().clone();
         backhaul.set_dead(&known.iter().filter(|(_, node)| !node.alive).map(|(number, _)| *number).collect());
         progress::succeeded();

@@ -6,6 +6,7 @@ mod node_state;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 pub use member::Member;
 pub use node_state::NodeState;
@@ -264,10 +265,12 @@ impl Gossiper {
         if !self.is_large() {
             chosen.extend(self.pick_offline_seeds(push::SEEDS_PER_ROUND));
         } else if now >= self.next_round {
-            self.next_round = now + push::ROUND_INTERVAL.as_micros() as Micros;
-            let mut live = self.peers();
-            live.retain(|peer| peer.region.is_some());
-            chosen = push::peers_for_round(&live, self.own(), self.offline_seeds(), &mut self.rng);
+            self.next_round = now + self.slowed(push::ROUND_INTERVAL);
+            let mut peers = self.peers();
+            for peer in &mut peers {
+                peer.is_dead |= peer.region.is_none();
+            }
+            chosen = push::peers_for_round(&peers, self.own(), self.offline_seeds(), &mut self.rng);
         } else {
             chosen.clear();
         }
@@ -281,13 +284,19 @@ impl Gossiper {
 
     /// How much longer than in a small cluster a heartbeat counts.
     fn grace(&self) -> Micros {
-        if self.is_large() { push::ROUND_GRACE.as_micros() as Micros } else { 0 }
+        if self.is_large() { self.slowed(push::ROUND_GRACE) } else { 0 }
+    }
+
+    fn slowed(&self, time: Duration) -> Micros {
+        let others = lock(&self.member.published).seeds.iter().filter(|seed| **seed != self.number).count();
+        time.mul_f64(push::slowdown(others + 1)).as_micros() as Micros
     }
 
     fn own(&self) -> PushCandidate {
         PushCandidate {
             number: self.number,
             region: self.members.get(&self.number).map(|facts| facts.record.region),
+            is_dead: false,
         }
     }
 
@@ -429,12 +438,15 @@ impl Gossiper {
         let listed =
             |number: &NodeNumber| self.known.get(number).is_some_and(|known| known.evaluated_version.1 > 0);
         let seeds = lock(&self.member.published).seeds.clone();
-        let unknown = seeds.into_iter().filter(|seed| !listed(seed));
-        let unknown = unknown.map(|number| PushCandidate { number, region: None });
-        let known = self.known.iter().filter(|(number, known)| **number != self.number && known.alive);
+        let unknown = seeds.iter().copied().filter(|seed| !listed(seed));
+        let unknown = unknown.map(|number| PushCandidate { number, region: None, is_dead: false });
+        let known = self.known.iter().filter(|(number, known)| {
+            **number != self.number && (known.alive || (seeds.contains(number) && listed(number)))
+        });
         let known = known.map(|(number, known)| PushCandidate {
             number: *number,
             region: known.state.node().map(|record| record.region),
+            is_dead: !known.alive,
         });
         known.chain(unknown).collect()
     }

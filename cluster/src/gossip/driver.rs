@@ -1,7 +1,6 @@
 //! Runs chitchat: writes this node's keys, reads the shared state, publishes the members and pushes
 //! changes.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -210,8 +209,12 @@ impl Driver<'_> {
                 Err(newer) => return End::Superseded(newer),
             }
             let now = Instant::now();
-            next_sync =
-                now + if self.relay.is_held_back(now) { FLOOD_COALESCE } else { shared.config.coalesce };
+            next_sync = now
+                + if self.relay.is_held_back(now) {
+                    self.slowed(FLOOD_COALESCE)
+                } else {
+                    shared.config.coalesce
+                };
         }
     }
 
@@ -253,54 +256,81 @@ impl Driver<'_> {
     /// How much longer than in a small cluster a heartbeat counts. The grace outlasts the cluster's being large, since the
     /// last heartbeats are still far apart then.
     fn grace(&mut self, now: Instant) -> Duration {
+        let grace = self.slowed(push::ROUND_GRACE);
         if self.shared.with_own(|own| own.is_large) {
-            self.has_grace_until = now + push::ROUND_GRACE;
+            self.has_grace_until = now + grace;
         }
-        if now < self.has_grace_until { push::ROUND_GRACE } else { Duration::ZERO }
+        if now < self.has_grace_until { grace } else { Duration::ZERO }
     }
 
     fn own(&self) -> PushCandidate {
         let number = self.shared.config.number;
-        PushCandidate { number, region: self.view.members().get(&number).map(|facts| facts.record.region) }
+        let published = self.view.members().get(&number).map(|facts| facts.record.region);
+        let region = published.or(self.shared.with_own(|own| own.regions.get(&number).copied()));
+        PushCandidate { number, region, is_dead: false }
     }
 
     fn push_changes(&mut self, chitchat: &ChitchatHandle, version: u64, learned: bool) {
         let shared = Arc::clone(&self.shared);
+        let now = Instant::now();
         let (is_large, new_seeds) = shared.with_own(|own| (own.is_large, std::mem::take(&mut own.new_seeds)));
-        let is_starting = is_large && self.started.elapsed() < ACQUAINTANCE;
-        let changed = version > self.pushed && (self.is_urgent || !is_large);
+        let is_starting = is_large && now - self.started < ACQUAINTANCE;
+        // No request depends on a starting node without Machines, so relays are quick enough for its changes.
+        let is_newcomer = is_starting && shared.with_own(|own| own.machines.is_empty());
+        let changed = version > self.pushed && (!is_large || (self.is_urgent && !is_newcomer));
+        let is_paced = is_starting || (is_large && self.relay.is_held_back(now));
         self.relay.is_due |= learned || version > self.pushed;
-        if (changed && !is_starting) || (self.relay.is_due && Instant::now() >= self.relay.next) {
+        if (changed && !is_paced) || (self.relay.is_due && now >= self.relay.next) {
             self.pushed = version;
             self.is_urgent = false;
             // A push exchanges all changes, so it also serves as a relay.
             match (is_large, is_starting) {
-                (false, _) => self.relay.record_round(Instant::now()),
-                (true, true) => self.relay.record_round_of_start(Instant::now()),
-                (true, false) => self.relay.record_round_of_many(Instant::now(), self.view.members().len()),
+                (false, _) => self.relay.record_round(now),
+                (true, true) => self.relay.record_round_of_start(now, self.cluster_size()),
+                (true, false) => self.relay.record_round_of_many(now, self.cluster_size()),
             }
-            let peers = shared.with_own(|own| self.view.peers(&own.seeds));
-            let own = self.own();
-            let to_all = shared.config.push_to_all;
-            let (chosen, counter) = if changed {
-                (push::peers_for_own_change(&peers, own, to_all, &mut self.rng), &shared.counters.pushes)
-            } else {
-                (push::peers_for_relay(&peers, own, to_all, &mut self.rng), &shared.counters.relays)
-            };
-            for peer in chosen {
-                count(counter);
-                self.exchange(chitchat, peer);
-            }
+            self.push(chitchat, changed);
             if is_starting {
                 self.contact_new_hosts(chitchat);
             }
         }
+
         if new_seeds && !is_large {
             self.contact_silent_seeds(chitchat, shared.config.push_to_all);
         } else if new_seeds && self.view.members().len() <= 1 {
-            // A new node announces itself. Otherwise all nodes would connect to it.
-            self.contact_silent_seeds(chitchat, push::SEEDS_PER_ROUND);
+            self.announce(chitchat);
         }
+    }
+
+    /// Pushes a change of this node, or else relays those of others.
+    fn push(&mut self, chitchat: &ChitchatHandle, is_own_change: bool) {
+        let shared = Arc::clone(&self.shared);
+        let peers = self.candidates();
+        let own = self.own();
+        let to_all = shared.config.push_to_all;
+        let (chosen, counter) = if is_own_change {
+            (push::peers_for_own_change(&peers, own, to_all, &mut self.rng), &shared.counters.pushes)
+        } else {
+            (push::peers_for_relay(&peers, own, to_all, &mut self.rng), &shared.counters.relays)
+        };
+
+        for peer in chosen {
+            count(counter);
+            self.exchange(chitchat, peer);
+        }
+    }
+
+    fn candidates(&self) -> Vec<PushCandidate> {
+        self.shared.with_own(|own| self.view.peers(&own.seeds, &own.regions))
+    }
+
+    /// Lengthens a time of the rounds in a cluster of very many nodes.
+    fn slowed(&self, time: Duration) -> Duration {
+        time.mul_f64(push::slowdown(self.cluster_size()))
+    }
+
+    fn cluster_size(&self) -> usize {
+        self.shared.with_own(|own| own.seeds.len()) + 1
     }
 
     /// Begins the exchanges of the tick `at` that chitchat does not begin itself.
@@ -308,13 +338,26 @@ impl Driver<'_> {
         if !self.shared.with_own(|own| own.is_large) {
             self.contact_silent_seeds(chitchat, push::SEEDS_PER_ROUND);
         } else if at >= self.next_round {
-            self.next_round = at + push::ROUND_INTERVAL;
-            let live = self.view.peers(&BTreeSet::new());
+            self.next_round = at + self.slowed(push::ROUND_INTERVAL);
             let mut silent = self.silent_seeds();
             silent.retain(|seed| !self.view.is_new(*seed));
-            for peer in push::peers_for_round(&live, self.own(), silent, &mut self.rng) {
+            // A seed that was never heard of may have been down for long.
+            let mut peers = self.candidates();
+            for peer in &mut peers {
+                peer.is_dead |= silent.contains(&peer.number);
+            }
+
+            for peer in push::peers_for_round(&peers, self.own(), silent, &mut self.rng) {
                 self.exchange(chitchat, peer);
             }
+        }
+    }
+
+    /// A new node of a large cluster announces itself. Otherwise all nodes would connect to it.
+    fn announce(&mut self, chitchat: &ChitchatHandle) {
+        let mut neighbours = push::neighbours(&self.candidates(), self.own());
+        for peer in push::sample(&mut neighbours, push::SEEDS_PER_ROUND, &mut self.rng) {
+            self.exchange(chitchat, peer);
         }
     }
 

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use imbl::OrdMap;
 use skein_model::cluster_view::NodeFacts;
 use skein_model::key::GossipKey;
-use skein_model::{MachineId, NodeNumber};
+use skein_model::{MachineId, NodeNumber, RegionCode};
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -45,6 +45,8 @@ pub(super) struct OwnState {
     pub(super) is_urgent: bool,
     pub(super) seeds: BTreeSet<NodeNumber>,
     pub(super) new_seeds: bool,
+    /// The regions of the nodes according to the cluster store, which knows them before gossip does.
+    pub(super) regions: BTreeMap<NodeNumber, RegionCode>,
     /// Whether the driver's rounds replace chitchat's own exchanges.
     pub(super) is_large: bool,
     /// The peers with which the driver has asked chitchat for an exchange that has not begun yet.

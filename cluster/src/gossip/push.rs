@@ -14,6 +14,8 @@ pub struct PushCandidate {
     pub number: NodeNumber,
     /// The node's region; `None` until the node has published it.
     pub region: Option<RegionCode>,
+    /// A dead node gets no pushes. It keeps its rank in its region, so that the neighbours of the others stay the same.
+    pub is_dead: bool,
 }
 
 /// In a large cluster, the number of nodes in its own region to which a node pushes its change.
@@ -27,7 +29,7 @@ const SMALL_CLUSTER_RELAYS: usize = 1;
 /// In a large cluster, the number of other regions to which a receiver relays a change, in case their pushes were lost.
 const OTHER_REGION_RELAYS: usize = 1;
 
-/// The time between two rounds of a node in a large cluster.
+/// The time between two rounds of a node in a large cluster, before [`slowdown`].
 pub const ROUND_INTERVAL: Duration = Duration::from_secs(1);
 /// The number of neighbours that such a round reaches.
 const ROUND_NEIGHBOURS: usize = 2;
@@ -36,6 +38,14 @@ const ROUND_NEIGHBOURS: usize = 2;
 pub const ROUND_GRACE: Duration = Duration::from_secs(5);
 /// The most seeds without a sign of life that a node contacts at a time.
 pub const SEEDS_PER_ROUND: usize = 3;
+/// In one of so many rounds, a node also contacts silent nodes that are not its neighbours.
+const ROUNDS_PER_STRANGER: usize = 8;
+
+/// The factor for [`ROUND_INTERVAL`] and [`ROUND_GRACE`]: 1 up to 100 nodes, and 3 at 200. Each exchange lists all nodes, so
+/// at a fixed interval a node's work would grow with the cluster.
+pub fn slowdown(nodes: usize) -> f64 {
+    1.0 + nodes.saturating_sub(100) as f64 / 50.0
+}
 
 struct Neighbours {
     own_region: Vec<NodeNumber>,
@@ -44,19 +54,26 @@ struct Neighbours {
 }
 
 impl Neighbours {
-    /// The first nodes of all regions are neighbours of each other, then the second ones, and so on.
+    /// The first nodes of all regions are neighbours of each other, then the second ones, and so on. The next live node of
+    /// its region takes the place of a dead one.
     fn of(own: PushCandidate, peers: &[PushCandidate]) -> Self {
-        let mut regions: BTreeMap<Option<RegionCode>, Vec<NodeNumber>> = BTreeMap::new();
+        let mut regions: BTreeMap<Option<RegionCode>, Vec<PushCandidate>> = BTreeMap::new();
         for peer in peers {
-            regions.entry(peer.region).or_default().push(peer.number);
+            regions.entry(peer.region).or_default().push(*peer);
         }
+
         let own_region = regions.remove(&own.region).unwrap_or_default();
-        let rank = own_region.iter().filter(|number| **number < own.number).count();
-        let of_same_rank = |mut members: Vec<NodeNumber>| {
-            members.sort_unstable();
-            members[rank % members.len()]
+        let rank = own_region.iter().filter(|peer| peer.number < own.number).count();
+        let of_same_rank = |mut members: Vec<PushCandidate>| {
+            members.sort_unstable_by_key(|member| member.number);
+            let first = rank % members.len();
+            members.rotate_left(first);
+            members.iter().find(|member| !member.is_dead).map(|member| member.number)
         };
-        Self { own_region, other_regions: regions.into_values().map(of_same_rank).collect() }
+        Self {
+            own_region: live(&own_region),
+            other_regions: regions.into_values().filter_map(of_same_rank).collect(),
+        }
     }
 
     /// Selects `count` nodes of the own region. The first is the one that follows `own` in a ring of the region's nodes,
@@ -74,6 +91,16 @@ impl Neighbours {
     }
 }
 
+fn live(peers: &[PushCandidate]) -> Vec<NodeNumber> {
+    peers.iter().filter(|peer| !peer.is_dead).map(|peer| peer.number).collect()
+}
+
+/// Returns the neighbours of a node in a large cluster.
+pub fn neighbours(peers: &[PushCandidate], own: PushCandidate) -> Vec<NodeNumber> {
+    let Neighbours { own_region, other_regions } = Neighbours::of(own, peers);
+    [own_region, other_regions].concat()
+}
+
 /// Selects the peers to which a node pushes its own change. In a cluster of up to `to_all` nodes, these are
 /// all peers.
 pub fn peers_for_own_change(
@@ -83,7 +110,7 @@ pub fn peers_for_own_change(
     rng: &mut impl Random,
 ) -> Vec<NodeNumber> {
     if peers.len() < to_all {
-        return peers.iter().map(|peer| peer.number).collect();
+        return live(peers);
     }
     let mut neighbours = Neighbours::of(own, peers);
     [neighbours.take_from_own_region(own.number, OWN_REGION_PUSHES, rng), neighbours.other_regions].concat()
@@ -98,7 +125,7 @@ pub fn peers_for_relay(
     rng: &mut impl Random,
 ) -> Vec<NodeNumber> {
     if peers.len() < to_all {
-        return sample(&mut peers.iter().map(|peer| peer.number).collect(), SMALL_CLUSTER_RELAYS, rng);
+        return sample(&mut live(peers), SMALL_CLUSTER_RELAYS, rng);
     }
     let mut neighbours = Neighbours::of(own, peers);
     let own_region = neighbours.take_from_own_region(own.number, OWN_REGION_RELAYS, rng);
@@ -107,16 +134,25 @@ pub fn peers_for_relay(
 
 /// Selects the peers of a round in a large cluster: some live neighbours, and some of the `silent` seeds. The live
 /// nodes share the silent ones, so that each of those is contacted about once in a round.
+///
+/// In most rounds, a node contacts only those that would be its neighbours. A host that is too busy makes many nodes
+/// silent, and connections to all of them would keep it busy.
 pub fn peers_for_round(
-    live: &[PushCandidate],
+    peers: &[PushCandidate],
     own: PushCandidate,
     mut silent: Vec<NodeNumber>,
     rng: &mut impl Random,
 ) -> Vec<NodeNumber> {
-    let Neighbours { own_region, other_regions } = Neighbours::of(own, live);
-    let share = (silent.len() + rng.below(live.len() + 1)) / (live.len() + 1);
-    let neighbours = sample(&mut [own_region, other_regions].concat(), ROUND_NEIGHBOURS, rng);
-    [neighbours, sample(&mut silent, share.min(SEEDS_PER_ROUND), rng)].concat()
+    let live_nodes = live(peers).len() + 1;
+    let share = (silent.len() + rng.below(live_nodes)) / live_nodes;
+    if share > 0 && rng.below(ROUNDS_PER_STRANGER) > 0 {
+        let if_all_lived = Vec::from_iter(peers.iter().map(|peer| PushCandidate { is_dead: false, ..*peer }));
+        let usual_neighbours = neighbours(&if_all_lived, own);
+        silent.retain(|seed| usual_neighbours.contains(seed));
+    }
+
+    let chosen = sample(&mut neighbours(peers, own), ROUND_NEIGHBOURS, rng);
+    [chosen, sample(&mut silent, share.min(SEEDS_PER_ROUND), rng)].concat()
 }
 
 /// Removes at most `count` random elements from `from` and returns them. All elements are equally
@@ -136,11 +172,13 @@ mod tests {
 
     fn cluster(nodes: u32, regions: &[&str]) -> Vec<PushCandidate> {
         let region = |n: u32| Some(regions[n as usize % regions.len()].parse().unwrap());
-        (1..=nodes).map(|n| PushCandidate { number: NodeNumber(n), region: region(n) }).collect()
+        (1..=nodes)
+            .map(|n| PushCandidate { number: NodeNumber(n), region: region(n), is_dead: false })
+            .collect()
     }
 
     fn own(region: &str) -> PushCandidate {
-        PushCandidate { number: NodeNumber(1_000), region: Some(region.parse().unwrap()) }
+        PushCandidate { number: NodeNumber(1_000), region: Some(region.parse().unwrap()), is_dead: false }
     }
 
     #[test]
@@ -180,15 +218,60 @@ mod tests {
         }
     }
 
+    fn with_dead(mut peers: Vec<PushCandidate>, dead: &[NodeNumber]) -> Vec<PushCandidate> {
+        for peer in &mut peers {
+            peer.is_dead = dead.contains(&peer.number);
+        }
+        peers
+    }
+
     #[test]
-    fn live_nodes_share_the_silent_ones_and_a_lonely_node_contacts_three() {
-        let live = cluster(94, &["iad", "ams"]);
+    fn death_of_a_node_changes_only_its_own_place_among_the_neighbours() {
+        let all = cluster(100, &["iad", "ams", "nrt", "syd", "gru", "jnb", "bom", "sin", "lax", "ord"]);
+        let dead = NodeNumber(13);
+        for own in all.iter().copied().filter(|own| own.number != dead) {
+            let peers = Vec::from_iter(all.iter().copied().filter(|peer| *peer != own));
+            let before = BTreeSet::from_iter(neighbours(&peers, own));
+
+            let after = BTreeSet::from_iter(neighbours(&with_dead(peers, &[dead]), own));
+
+            assert!(!after.contains(&dead));
+            assert!(before.difference(&after).all(|lost| *lost == dead), "{own:?}");
+            assert!(after.difference(&before).all(|new| *new == NodeNumber(23)), "{own:?}");
+        }
+    }
+
+    #[test]
+    fn live_nodes_share_the_silent_ones_and_seldom_contact_those_that_are_no_neighbours() {
+        // Of these, 96 and 98 are in the own region.
+        let silent = [95, 96, 97, 98, 99].map(NodeNumber);
+        let peers = with_dead(cluster(99, &["iad", "ams"]), &silent);
         let mut rng = Seed::new(1);
-        let silent: Vec<_> = (95..100).map(NodeNumber).collect();
-        let rounds = (0..9_500).flat_map(|_| peers_for_round(&live, own("iad"), silent.clone(), &mut rng));
-        let contacts = rounds.filter(|peer| silent.contains(peer)).count();
-        assert!((400..600).contains(&contacts), "{contacts}");
-        assert_eq!(peers_for_round(&[], own("iad"), silent, &mut rng).len(), 3);
+
+        let rounds = (0..9_500).flat_map(|_| peers_for_round(&peers, own("iad"), silent.to_vec(), &mut rng));
+        let contacts = Vec::from_iter(rounds.filter(|peer| silent.contains(peer)));
+
+        assert!((400..600).contains(&contacts.len()), "{}", contacts.len());
+        let of_stranger = contacts.iter().filter(|peer| **peer == NodeNumber(95)).count();
+        assert!((1..40).contains(&of_stranger), "{of_stranger}");
+    }
+
+    #[test]
+    fn lonely_node_contacts_three_in_each_round_and_all_in_the_end() {
+        let silent = Vec::from_iter((1..=40).map(NodeNumber));
+        let peers = with_dead(cluster(40, &["iad", "ams", "nrt", "syd"]), &silent);
+        let mut rng = Seed::new(1);
+
+        let rounds =
+            Vec::from_iter((0..2_000).map(|_| peers_for_round(&peers, own("iad"), silent.clone(), &mut rng)));
+
+        assert!(rounds.iter().all(|round| round.len() == 3));
+        assert_eq!(BTreeSet::from_iter(rounds.concat()).len(), 40);
+    }
+
+    #[test]
+    fn rounds_become_longer_only_above_a_hundred_nodes() {
+        assert_eq!([26, 100, 150, 200].map(slowdown), [1.0, 1.0, 2.0, 3.0]);
     }
 
     #[test]

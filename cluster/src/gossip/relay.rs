@@ -4,12 +4,14 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use super::push::slowdown;
+
 /// The minimum time between two rounds of relays. When many nodes start together, changes arrive
 /// every few milliseconds, and one round relays them all.
 const PAUSE: Duration = Duration::from_millis(100);
 /// The same for a node that has just started in a large cluster.
 const PAUSE_OF_START: Duration = Duration::from_millis(300);
-/// While changes keep coming, a large cluster as a whole makes one round in this time.
+/// While changes keep coming, a large cluster as a whole makes one round in this time, before [`slowdown`].
 const TIME_PER_NODE: Duration = Duration::from_millis(10);
 /// The further rounds that a node may make at the short pause, such as for the steps of a Machine's start.
 const BURST: u32 = 4;
@@ -39,15 +41,15 @@ impl Relay {
         self.next = now + PAUSE;
     }
 
-    pub(super) fn record_round_of_start(&mut self, now: Instant) {
+    pub(super) fn record_round_of_start(&mut self, now: Instant, nodes: usize) {
         self.record_round(now);
-        self.next = now + PAUSE_OF_START;
+        self.next = now + PAUSE_OF_START.mul_f64(slowdown(nodes));
     }
 
     /// Records a round in a large cluster of so many nodes.
     pub(super) fn record_round_of_many(&mut self, now: Instant, nodes: usize) {
         self.record_round(now);
-        let slow_pause = TIME_PER_NODE * nodes as u32;
+        let slow_pause = (TIME_PER_NODE * nodes as u32).mul_f64(slowdown(nodes));
         self.paid_until = self.paid_until.max(now) + slow_pause;
         self.next = now + (self.paid_until - now).saturating_sub(slow_pause * BURST).max(PAUSE);
     }

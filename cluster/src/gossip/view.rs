@@ -17,7 +17,7 @@ use skein_model::edges::EdgeReport;
 use skein_model::key::{GossipKey, NodeRecord};
 use skein_model::record::MachineRecord;
 use skein_model::room::Room;
-use skein_model::{MachineId, NodeNumber};
+use skein_model::{MachineId, NodeNumber, RegionCode};
 use tokio::time::Instant;
 
 use super::counters::{Counters, count};
@@ -99,18 +99,25 @@ impl GossipView {
         &self.members
     }
 
-    /// Returns the other nodes that a push may reach: nodes that are alive or new, and seeds whose state
-    /// is unknown.
-    pub(super) fn peers(&self, seeds: &BTreeSet<NodeNumber>) -> Vec<PushCandidate> {
-        let unknown = seeds.iter().filter(|number| !self.nodes.contains_key(number));
-        let unknown = unknown.map(|number| PushCandidate { number: *number, region: None });
-        let known = self
-            .nodes
-            .iter()
-            .filter(|(number, known)| **number != self.own && (known.alive || known.new_since.is_some()));
-        let known = known.map(|(number, known)| PushCandidate {
+    /// Returns the seeds, and the other nodes that are alive or new. `regions` has those of nodes whose state is unknown.
+    pub(super) fn peers(
+        &self,
+        seeds: &BTreeSet<NodeNumber>,
+        regions: &BTreeMap<NodeNumber, RegionCode>,
+    ) -> Vec<PushCandidate> {
+        let known = self.nodes.iter().map(|(number, known)| PushCandidate {
             number: *number,
             region: known.record.as_ref().map(|record| record.region),
+            is_dead: !known.alive && known.new_since.is_none(),
+        });
+        let known =
+            known.filter(|peer| peer.number != self.own && (!peer.is_dead || seeds.contains(&peer.number)));
+
+        let unknown = seeds.iter().filter(|number| !self.nodes.contains_key(number));
+        let unknown = unknown.map(|number| PushCandidate {
+            number: *number,
+            region: regions.get(number).copied(),
+            is_dead: false,
         });
         known.chain(unknown).collect()
     }
