@@ -128,10 +128,12 @@ async fn judge(
         }
         let is_steady =
             tracker.steady_for() >= clock::IDLE_TICK && !node.readiness.publish_status.is_folding();
+        // In a large cluster, each judgement is costly, changes are frequent, and gossip takes seconds to report a silence.
+        let is_large = facts.is_large_cluster();
         tokio::select! {
-            () = clock::next_tick(if is_steady { clock::IDLE_TICK } else { CHECK_INTERVAL }) => {}
-            Ok(()) = states.changed() => {}
-            Ok(()) = members.changed() => {}
+            () = clock::next_tick(if is_steady || is_large { clock::IDLE_TICK } else { CHECK_INTERVAL }) => {}
+            Ok(()) = states.changed(), if !is_large => {}
+            Ok(()) = members.changed(), if !is_large => {}
             Ok(()) = leaving.changed() => {}
             Ok(()) = route.changed() => {}
         }

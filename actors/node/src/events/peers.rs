@@ -118,13 +118,18 @@ pub(super) async fn watch(name: &NodeName, own: NodeNumber, reader: &ClusterView
         absences.observe(&peers, skein_events::now_us()).into_iter().for_each(skein_events::emit);
         let next_suspicion = others().filter_map(|(number, _)| proximity.suspect_in(*number)).min();
         // A large cluster saves the wake-up for that while no answer is overdue, at the price of a later event.
-        let is_quiet = cluster_view.cluster_store.is_large_cluster()
-            && next_suspicion.is_some_and(|wait| wait > SILENCE);
+        let is_large = cluster_view.cluster_store.is_large_cluster();
+        let is_quiet = is_large && next_suspicion.is_some_and(|wait| wait > SILENCE);
         // The return of a dead peer changes the cluster view.
         let is_anyone_suspect = peers.iter().any(|peer| peer.is_suspect && peer.is_alive);
         drop(cluster_view);
         tokio::select! {
-            changed = versions.changed() => if changed.is_err() { return std::future::pending().await },
+            // The cluster view of a large cluster changes all the time, so the timers take the place of this.
+            changed = versions.changed(), if !is_large || next_suspicion.is_none() => {
+                if changed.is_err() {
+                    return std::future::pending().await;
+                }
+            }
             () = tokio::time::sleep(next_suspicion.unwrap_or_default()), if next_suspicion.is_some() && !is_quiet => {}
             () = clock::next_tick(clock::IDLE_TICK), if is_quiet => {}
             () = clock::next_tick(RETURN_INTERVAL), if is_anyone_suspect => {}
