@@ -6,11 +6,14 @@ use std::time::Duration;
 use skein_model::facts::{Command, Release, ReleaseProgress};
 use skein_progress as progress;
 use tokio::sync::{mpsc, oneshot};
+use tokio::time::{Instant, timeout_at};
 
 use crate::fleet::Host;
 use crate::run::Report;
 
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
+/// How long lines wait for further ones in a large cluster, where many nodes write each entry to their disks.
+const LARGE_CLUSTER_DELAY: Duration = Duration::from_secs(2);
 const MAX_LINE_CHARS: usize = 500;
 
 enum Entry {
@@ -27,9 +30,12 @@ impl Journal {
         let (sender, mut entries) = mpsc::unbounded_channel();
         let writing = async move {
             while let Some(first) = entries.recv().await {
+                let is_large = host.current_facts().is_large_cluster();
+                let deadline = Instant::now() + LARGE_CLUSTER_DELAY;
                 let mut progress = ReleaseProgress::default();
                 let mut waiting = Vec::new();
-                for entry in std::iter::once(first).chain(std::iter::from_fn(|| entries.try_recv().ok())) {
+                let mut next = Some(first);
+                while let Some(entry) = next {
                     match entry {
                         Entry::Line(line) => progress.lines.push(line.chars().take(MAX_LINE_CHARS).collect()),
                         Entry::Status(status, sender) => {
@@ -37,7 +43,13 @@ impl Journal {
                             waiting.push(sender);
                         }
                     }
+                    next = if is_large && waiting.is_empty() {
+                        timeout_at(deadline, entries.recv()).await.ok().flatten()
+                    } else {
+                        entries.try_recv().ok()
+                    };
                 }
+
                 insist(host, Command::AdvanceRelease { app, number, driver, progress }).await;
             }
         };
