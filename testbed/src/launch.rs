@@ -29,7 +29,7 @@ use crate::{egress, kept};
 /// The most nodes that become voters of the cluster store. They start before the other nodes.
 const VOTERS: usize = 5;
 /// The number of nodes that start at the same time on a host with few cores.
-const MIN_CONCURRENT_STARTS: usize = 12;
+const MIN_CONCURRENT_STARTS: usize = 32;
 /// The domain below which every app is available. Browsers and curl resolve all names below it to this host.
 pub(crate) const BASE_DOMAIN: &str = "localhost";
 /// The lifetime of join tokens. Nodes use them directly after their start.

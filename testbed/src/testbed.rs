@@ -29,6 +29,8 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
 const TERMINATION_TIMEOUT: Duration = Duration::from_secs(20);
 /// The time that nodes have to see each other, in addition to one second for each node.
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
+/// The wait for all nodes pauses for one [`POLL_INTERVAL`] for each so many nodes.
+const NODES_PER_POLL: usize = 10;
 /// The time between the copy of a cluster store and its restoration.
 const COPY_AGE: Duration = Duration::from_secs(2);
 /// The time that [`Testbed::restart`] can take: it drains and ends the node, starts it, and waits until the
@@ -447,7 +449,9 @@ impl Testbed {
                     let what = format!("node {} does not see all nodes", node.spec.name);
                     return Err(TestbedError::Timeout { what, waited: self.ready_timeout(), status });
                 }
-                tokio::time::sleep(POLL_INTERVAL).await;
+                // Each answer lists all nodes, and takes processor time from them.
+                tokio::time::sleep(POLL_INTERVAL * self.members().len().div_ceil(NODES_PER_POLL) as u32)
+                    .await;
             }
         }
         Ok(())
