@@ -182,10 +182,7 @@ pub(crate) async fn begin(client: &Client, app: &AppName, change: &Change) -> an
             sleep(RETRY_PAUSE).await;
         }
     };
-    out::note(&format!(
-        "release v{} has begun; the cluster finishes it also without this command",
-        release.number
-    ));
+    out::note(&format!("release v{} has begun; it continues even if you press Ctrl-C", release.number));
     Ok(release)
 }
 
