@@ -25,9 +25,10 @@ lint: fmt-check clippy doc
 fmt-check:
     cargo fmt --all --check
 
-# The lints, also of tests. `--all-targets` would leave out the suites with `test = false`.
+# The lints, also of tests. The first call leaves out the suites with `test = false`, even if it names them.
 clippy:
-    cargo clippy --workspace --lib --bins --tests --test '*' --locked -- -D warnings
+    cargo clippy --workspace --lib --bins --tests --locked -- -D warnings
+    cargo clippy --workspace --test '*' --locked -- -D warnings
 
 # The documentation of the crates, in target/doc.
 doc:
