@@ -6,3 +6,16 @@ use rcgen::{KeyPair, PKCS_ECDSA_P256_SHA256};
 pub(crate) fn new_key() -> Result<KeyPair, rcgen::Error> {
     KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)
 }
+
+#[cfg(test)]
+mod tests {
+    use rustls::NamedGroup;
+
+    use super::*;
+
+    #[test]
+    fn handshakes_use_the_fast_curves_whatever_the_libraries_prefer() {
+        assert_eq!(new_key().unwrap().algorithm(), &PKCS_ECDSA_P256_SHA256);
+        assert_eq!(skein_tls::provider().kx_groups[0].name(), NamedGroup::X25519);
+    }
+}
