@@ -338,8 +338,8 @@ impl FrameReceiver {
     ///
     /// # Errors
     /// [`StreamError`]. Later calls return the same error.
-    pub fn next(&mut self) -> impl Future<Output = Result<Option<Frame>, StreamError>> + Send + '_ {
-        std::future::poll_fn(|cx| self.poll_next(cx))
+    pub async fn next(&mut self) -> Result<Option<Frame>, StreamError> {
+        std::future::poll_fn(|cx| self.poll_next(cx)).await
     }
 
     /// As [`Self::next`].

@@ -106,7 +106,8 @@ mod tests {
 
     #[test]
     fn only_https_to_other_hosts_that_are_not_exempt_takes_the_proxy() {
-        let matcher = Matcher::builder().all("proxy.example:3128").no(".corp.example, 10.0.0.0/8").build();
+        let matcher =
+            Matcher::builder().all("proxy.example:3128").no(".corp.example, 10.0.0.0/8").build_lossy();
         let proxies = Proxies(Some(Arc::new(matcher)));
         let is_proxied = |url: &str| proxies.for_url(&url.parse().unwrap()).is_some();
         assert!(is_proxied("https://s3.example/"));

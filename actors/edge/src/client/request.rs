@@ -338,7 +338,6 @@ fn resolve<'s>(
 }
 
 /// Builds the request for the app's Machine.
-#[expect(clippy::result_large_err, reason = "the error response needs the client's headers")]
 fn prepare<'c>(
     (connection, shared): (&Connection, &'c SharedHeaders),
     cluster_view: &ClusterView,

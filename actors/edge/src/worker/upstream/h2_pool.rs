@@ -181,7 +181,8 @@ impl H2Pool {
         self.with(shard, |shard| {
             let connections = shard.entry(address).or_default();
             connections.open.retain(|h2_connection| !h2_connection.sender.is_closed());
-            match connections.open.iter().find(|h2_connection| h2_connection.has_room()) {
+            let with_room = connections.open.iter().find(|h2_connection| h2_connection.has_room());
+            match with_room {
                 Some(h2_connection) => Ok(H2Stream::new(h2_connection, reused)),
                 None => Err(Arc::clone(&connections.dialing)),
             }
