@@ -1,6 +1,6 @@
 //! Faults that select a port, a process group, a host outside or a numbered Machine, and calls by a public name.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use serde_json::{Value, json};
 
@@ -175,7 +175,7 @@ fn call_through_the_proxy_meets_the_fault_before_it_is_executed() {
     }
 
     world.replace_fault("latency web db 400ms --one-way");
-    let began = Instant::now();
+    let began = crate::support::now();
     assert_eq!(world.call("post/db.localhost/delayed/5"), "ok");
     assert!(began.elapsed() >= Duration::from_millis(800), "the handshake and the request are delayed");
 
