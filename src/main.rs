@@ -11,7 +11,6 @@
     reason = "the doc comments of arguments are the text of --help, which is not Markdown"
 )]
 
-mod allocator;
 mod alternatives;
 mod app_arg;
 mod apparmor;
@@ -91,6 +90,9 @@ use ctx::{Ctx, Environment};
 use skein_machine::{unit_stop, user_namespace};
 use skein_model::isolation::IsolationChoice;
 use skein_node::{Node, NodeConfig};
+
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// Fly.io's networking on your own machines.
 #[derive(Debug, Parser)]
