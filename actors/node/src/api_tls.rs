@@ -12,7 +12,7 @@ use anyhow::Context as _;
 use axum::Router;
 use axum::extract::ConnectInfo;
 use rustls::ServerConfig;
-use rustls::server::{ClientHello, ResolvesServerCert};
+use rustls::server::{Acceptor, ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 use skein_clock as clock;
 use skein_cluster::certificates::ClusterCertificates;
@@ -24,8 +24,10 @@ use skein_model::facts::Entrance;
 use skein_model::tls::Coverage;
 use skein_storage::cluster_store::ClusterStore;
 use skein_supervise::TaskGroup;
+use skein_tls::KeyExchange;
 use tokio::net::{TcpListener, TcpStream};
-use tokio_rustls::TlsAcceptor;
+use tokio_rustls::LazyConfigAcceptor;
+use tokio_rustls::server::TlsStream;
 use tokio_util::sync::CancellationToken;
 
 use crate::handle::NodeHandle;
@@ -138,12 +140,7 @@ pub(crate) fn serve(
         data_key,
         public_name,
     };
-    let mut config = ServerConfig::builder_with_provider(Arc::new(skein_tls::provider()))
-        .with_safe_default_protocol_versions()?
-        .with_no_client_auth()
-        .with_cert_resolver(Arc::new(certificates));
-    config.alpn_protocols = vec![b"http/1.1".to_vec()];
-    let acceptor = TlsAcceptor::from(Arc::new(config));
+    let configs = TlsConfigs::new(Arc::new(certificates))?;
     let listener = TcpListener::from_std(listener)?;
     let group = tasks.clone();
     let shutdown = tasks.shutdown_token().clone();
@@ -160,7 +157,7 @@ pub(crate) fn serve(
                 Ok((stream, from)) => {
                     let Some(place) = clients.admit(from.ip()) else { continue };
                     let serving =
-                        serve_connection(acceptor.clone(), stream, from, router.clone(), shutdown.clone());
+                        serve_connection(configs.clone(), stream, from, router.clone(), shutdown.clone());
                     group.spawn(async move {
                         if let Err(error) = serving.await {
                             tracing::debug!(%from, %error, "a connection to the API has failed");
@@ -178,15 +175,45 @@ pub(crate) fn serve(
     Ok(())
 }
 
+/// A configuration for each [`KeyExchange`].
+#[derive(Clone)]
+struct TlsConfigs {
+    usual: Arc<ServerConfig>,
+    p384: Arc<ServerConfig>,
+}
+
+impl TlsConfigs {
+    fn new(certificates: Arc<dyn ResolvesServerCert>) -> Result<Self, rustls::Error> {
+        let config = |key_exchange: KeyExchange| {
+            let mut config = ServerConfig::builder_with_provider(Arc::new(key_exchange.provider()))
+                .with_safe_default_protocol_versions()?
+                .with_no_client_auth()
+                .with_cert_resolver(Arc::clone(&certificates));
+            config.alpn_protocols = vec![b"http/1.1".to_vec()];
+            Ok::<_, rustls::Error>(Arc::new(config))
+        };
+        Ok(Self { usual: config(KeyExchange::Usual)?, p384: config(KeyExchange::P384)? })
+    }
+
+    async fn accept(self, stream: TcpStream) -> std::io::Result<TlsStream<TcpStream>> {
+        let hello = LazyConfigAcceptor::new(Acceptor::default(), stream).await?;
+        let config = match KeyExchange::preferred_by(&hello.client_hello()) {
+            KeyExchange::Usual => self.usual,
+            KeyExchange::P384 => self.p384,
+        };
+        hello.into_stream(config).await
+    }
+}
+
 async fn serve_connection(
-    acceptor: TlsAcceptor,
+    configs: TlsConfigs,
     stream: TcpStream,
     from: SocketAddr,
     router: Router,
     shutdown: CancellationToken,
 ) -> anyhow::Result<()> {
     stream.set_nodelay(true)?;
-    let stream = tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await??;
+    let stream = tokio::time::timeout(HANDSHAKE_TIMEOUT, configs.accept(stream)).await??;
     let identify = move |request: &mut http::Request<_>| {
         request.extensions_mut().insert(ConnectInfo(from));
     };

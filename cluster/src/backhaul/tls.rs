@@ -34,7 +34,7 @@ pub(crate) fn unusable(error: impl std::fmt::Display) -> TlsError {
 /// Returns the crypto provider. It is passed explicitly, so that this library installs no
 /// process-wide default.
 pub(crate) fn provider() -> Arc<CryptoProvider> {
-    Arc::new(skein_tls::provider())
+    Arc::new(skein_tls::KeyExchange::Usual.provider())
 }
 
 /// Gives rustls the time of [`clock`], which includes injected faults.

@@ -19,6 +19,7 @@ use skein_model::cluster_view::ClusterView;
 use skein_model::code::ErrorCode;
 use skein_model::service::HandlerChain;
 use skein_model::tls::{Coverage, TlsSettings};
+use skein_tls::KeyExchange;
 pub(crate) use stream::ClientTlsStream;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 use tokio_util::sync::CancellationToken;
@@ -191,11 +192,13 @@ where
     }
     let mut hello = hello::read(stream).await.map_err(HandshakeFailure::Hello)?;
     let name = hello.client_hello().server_name().map(|name| name.trim_end_matches('.').to_ascii_lowercase());
+    let key_exchange = KeyExchange::preferred_by(&hello.client_hello());
     if challenge::is_tls_alpn_01(&hello.client_hello())
         && let Some(challenge) =
             Box::pin(challenge::tls_alpn_01(state, name.as_deref().unwrap_or_default())).await
     {
-        let config = config::challenge_config(&challenge).map_err(HandshakeFailure::Unusable)?;
+        let config =
+            config::challenge_config(&challenge, key_exchange).map_err(HandshakeFailure::Unusable)?;
         let mut stream = hello.into_stream(Arc::new(config)).await.map_err(HandshakeFailure::Handshake)?;
         tracing::info!(host = %challenge.host, client = %addresses.client, "an ACME challenge was answered in a TLS handshake (tls-alpn-01)");
         // No data follows the handshake (RFC 8737 section 4), so the CA may have disconnected already.
@@ -211,7 +214,7 @@ where
         let app = hosts::app(&cluster_view, addresses.public.ip(), &name).ok()?.app.id;
         Some(ServerName { app, name })
     });
-    let chosen = choose(state, &cluster_view, addresses, name, chains);
+    let chosen = choose(state, &cluster_view, addresses, name, chains, key_exchange);
     let (app, chain, config) = match chosen {
         Ok(chosen) => chosen,
         Err(failure) => {
@@ -247,6 +250,7 @@ fn choose(
     addresses: ClientAddresses,
     name: Option<String>,
     chains: &[HandlerChain],
+    key_exchange: KeyExchange,
 ) -> Result<(AppId, HandlerChain, ServerConfig), HandshakeFailure> {
     let server_name = name.as_deref().unwrap_or_default();
     let found = hosts::app(cluster_view, addresses.public.ip(), server_name).ok().and_then(|app| {
@@ -291,5 +295,5 @@ fn choose(
         (None, Coverage::Any) => return Err(HandshakeFailure::NoCertificate(name)),
         (None, Coverage::OwnNames) => return Err(HandshakeFailure::NoOwnCertificate(server_name.to_owned())),
     };
-    Ok((app.app.id, chain, config(app.app.id, &settings, key, tickets)))
+    Ok((app.app.id, chain, config(app.app.id, &settings, key, tickets, key_exchange)))
 }

@@ -7,6 +7,7 @@ use std::time::Duration;
 use http::Version;
 use http_body_util::BodyExt;
 use hyper_util::rt::{TokioExecutor, TokioIo};
+use rustls::crypto::CryptoProvider;
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::sign::CertifiedKey;
 use rustls::version::{TLS12, TLS13};
@@ -112,6 +113,11 @@ impl TestAuthority {
         config.alpn_protocols = alpn.iter().map(|name| name.as_bytes().to_vec()).collect();
         config
     }
+
+    /// A client of TLS 1.3 with these algorithms.
+    pub fn client_with(&self, provider: CryptoProvider) -> ClientConfig {
+        client_config(provider, &self.0.certificate().to_vec().into(), &[&rustls::version::TLS13])
+    }
 }
 
 /// A client configuration that trusts one certificate.
@@ -119,9 +125,17 @@ pub fn client_trusting(
     der: &CertificateDer<'static>,
     versions: &[&'static SupportedProtocolVersion],
 ) -> ClientConfig {
+    client_config(skein_tls::provider(), der, versions)
+}
+
+fn client_config(
+    provider: CryptoProvider,
+    der: &CertificateDer<'static>,
+    versions: &[&'static SupportedProtocolVersion],
+) -> ClientConfig {
     let mut roots = RootCertStore::empty();
     roots.add(der.clone()).unwrap();
-    ClientConfig::builder_with_provider(Arc::new(skein_tls::provider()))
+    ClientConfig::builder_with_provider(Arc::new(provider))
         .with_protocol_versions(versions)
         .unwrap()
         .with_root_certificates(roots)

@@ -6,6 +6,8 @@ use std::num::NonZeroU32;
 use std::sync::Arc;
 
 use rustls::client::Resumption;
+use rustls::crypto::CryptoProvider;
+use rustls::crypto::ring::kx_group::{SECP256R1, SECP384R1, X25519};
 use rustls::pki_types::ServerName;
 use rustls::version::{TLS12, TLS13};
 use rustls::{ClientConfig, HandshakeKind};
@@ -72,6 +74,24 @@ async fn session_resumes_at_every_edge_with_tls13_and_only_at_its_own_with_tls12
         line.rsplit(' ').next().unwrap().to_owned()
     };
     assert_eq!([resumed(0), resumed(1), resumed(2)], ["0", "5", "0"]);
+}
+
+#[tokio::test]
+async fn first_key_share_of_a_client_is_taken_without_another_round_trip() {
+    let server = Server::echoing().await;
+    let (mut cluster, authority) = cluster_with_certificates(&["iad"], |_| {});
+    let app = cluster.app("hello");
+    cluster.machine(0, app, server.address, TLS_SERVICE);
+    cluster.publish();
+    let edge = cluster.map_shared(0, 7).await;
+
+    for kx_groups in
+        [vec![X25519, SECP384R1], vec![SECP256R1, X25519], vec![SECP384R1, X25519], vec![SECP384R1]]
+    {
+        let provider = CryptoProvider { kx_groups: kx_groups.clone(), ..skein_tls::provider() };
+        let config = Arc::new(authority.client_with(provider));
+        assert_eq!(connect_and_echo(edge, &config).await, HandshakeKind::Full, "{kx_groups:?}");
+    }
 }
 
 /// A resumed session shows no certificate. If an attacker redirects a client's connection to the
