@@ -11,6 +11,7 @@ use skein_cluster::packet_batch;
 use skein_descriptors::{DescriptorShortage, DescriptorUse};
 use skein_model::sixpn::{FlowAddresses, PrivateAddress};
 use skein_tun::offload::{self, ADDRESSED, HEADER};
+use socket2::SockRef;
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::net::{TcpListener, TcpStream};
@@ -247,9 +248,12 @@ impl KernelTcp {
     fn pass_socket(&self, socket: TcpStream) -> io::Result<()> {
         let translation =
             Number::of(socket.local_addr()?).and_then(|number| self.translations.by_number(number));
-        let Some(waiter) = translation.and_then(|translation| translation.take_waiter()) else {
-            return Ok(());
-        };
+        let Some(translation) = translation else { return Ok(()) };
+        let Some(waiter) = translation.take_waiter() else { return Ok(()) };
+        if self.delivery.is_attached(translation.flow.caller) && !self.faults.is_active() {
+            send_without_pacing(&socket);
+        }
+
         if DescriptorUse::Machine.may_keep(&socket) {
             // The task may have given up.
             drop(waiter.send(socket));
@@ -257,5 +261,12 @@ impl KernelTcp {
             DescriptorShortage::log("the connection of a Machine was reset");
         }
         Ok(())
+    }
+}
+
+/// The path to a Machine of this node has no bottleneck. If the host's default is BBR, its pacing nearly halves the rate.
+fn send_without_pacing(socket: &TcpStream) {
+    if let Err(error) = SockRef::from(socket).set_tcp_congestion(b"cubic") {
+        tracing::debug!(%error, "a connection keeps the host's congestion control");
     }
 }
