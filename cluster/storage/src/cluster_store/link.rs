@@ -216,7 +216,7 @@ impl Link {
             return Err(self.error(reason));
         }
         if let AppendEntriesResponse::HigherVote(higher) = answer {
-            return Ok(AppendEntriesResponse::HigherVote(without_leadership(higher, self.links.own)));
+            return Ok(AppendEntriesResponse::HigherVote(ending_leadership(higher, self.links.own)));
         }
         let earlier = follower.accepted.filter(|(accepted, _)| *accepted == vote);
         follower.accepted = Some((vote, earlier.map_or(sent, |(_, at)| at.max(sent))));
@@ -227,6 +227,14 @@ impl Link {
     pub(super) fn adoptable(&self, vote: Vote<Id>) -> Vote<Id> {
         without_leadership(vote, self.links.own)
     }
+}
+
+/// Turns a later vote for `own` into one for no node, so that a leader that adopts it becomes a follower.
+///
+/// A follower has such a vote if the node asked for it while its last election was still under way. With a vote for itself,
+/// openraft would end the replication, but stay the leader and ignore each new election.
+fn ending_leadership(higher: Vote<Id>, own: Id) -> Vote<Id> {
+    if higher.leader_id().node_id == own { Vote::new(higher.leader_id().term, Id::MAX) } else { higher }
 }
 
 /// Turns a vote that made `own` the leader into one that only names it. openraft resumes such a leadership without an
