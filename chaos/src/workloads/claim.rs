@@ -1,7 +1,7 @@
 //! Claims: all clients ask for one key at the same time, and only some of them may get it.
 //!
-//! The check counts the claims that the app has acknowledged, and reads no database. If the app grants a key to
-//! too many clients, it fails the check, whatever it has stored.
+//! The check counts the claims that the app has acknowledged, and reads no database.
+//! An app that grants a key to too many clients fails the check, whatever the app has stored.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
