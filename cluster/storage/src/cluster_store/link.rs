@@ -216,16 +216,16 @@ impl Link {
             return Err(self.error(reason));
         }
         if let AppendEntriesResponse::HigherVote(higher) = answer {
-            return Ok(AppendEntriesResponse::HigherVote(ending_leadership(higher, self.links.own)));
+            return Ok(AppendEntriesResponse::HigherVote(self.adoptable(higher, vote)));
         }
         let earlier = follower.accepted.filter(|(accepted, _)| *accepted == vote);
         follower.accepted = Some((vote, earlier.map_or(sent, |(_, at)| at.max(sent))));
         Ok(answer)
     }
 
-    /// Returns a vote of the other node in the form in which this node may adopt it.
-    pub(super) fn adoptable(&self, vote: Vote<Id>) -> Vote<Id> {
-        without_leadership(vote, self.links.own)
+    /// Returns the vote with which the other node has answered `sent`, in the form in which this node may adopt it.
+    pub(super) fn adoptable(&self, answer: Vote<Id>, sent: Vote<Id>) -> Vote<Id> {
+        if answer > sent { ending_leadership(answer, self.links.own) } else { answer }
     }
 }
 

@@ -39,8 +39,8 @@ async fn send_parts(link: &Link, vote: Vote<Id>, snapshot: Snapshot) -> Result<V
         let timeout = if last { PART_TIMEOUT + INSTALL_TIME * number } else { PART_TIMEOUT };
         let answer =
             link.call(&Request::Snapshot(SnapshotPart { transfer, number, facts, end }), timeout).await?;
-        if let Response::Installed(vote) = answer {
-            return Ok(link.adoptable(vote));
+        if let Response::Installed(answer) = answer {
+            return Ok(link.adoptable(answer, vote));
         }
         if !matches!(answer, Response::More) {
             break;
