@@ -131,6 +131,10 @@ impl GossipView {
         self.nodes.get(&number).is_some_and(|known| known.new_since.is_some())
     }
 
+    pub(super) fn has_new_nodes(&self) -> bool {
+        self.nodes.values().any(|known| known.new_since.is_some())
+    }
+
     /// Reads chitchat's state. This runs under chitchat's lock, so it only copies strings.
     pub(super) fn read(&mut self, chitchat: &Chitchat, counters: &Counters) -> Vec<Observation> {
         self.invalid_ids.retain(|id| chitchat.node_state(id).is_some());
@@ -237,10 +241,12 @@ impl GossipView {
             if *number == self.own {
                 known.confirmed.confirm(confirmed_ms);
             }
+            // A growing heartbeat does not revive a dead node, because it may be a late copy of its last one.
+            let may_be_alive = known.alive || known.new_since.is_some();
             let alive = *number == self.own
                 || live.contains(number)
                 || recent(heard.get(number))
-                || (known.alive && recent(known.advanced.as_ref()));
+                || (may_be_alive && recent(known.advanced.as_ref()));
             if alive || !recent(known.new_since.as_ref()) {
                 known.new_since = None;
             }

@@ -174,6 +174,26 @@ async fn growing_heartbeat_keeps_a_node_alive_but_does_not_revive_it() {
     assert!(!view.members()[&NodeNumber(2)].alive);
 }
 
+#[tokio::test(start_paused = true)]
+async fn new_node_is_alive_once_its_heartbeat_grows() {
+    let mut view = GossipView::new(NodeNumber(1));
+    let counters = Counters::default();
+    let now = Instant::now();
+    let relayed = |heartbeat| Observation {
+        live: false,
+        heartbeat: (1, heartbeat),
+        ..observation(2, 1, 1, vec![node_entry(2)])
+    };
+
+    for _ in 0..2 {
+        apply(&mut view, vec![relayed(5)], now, &counters);
+        assert!(!view.is_alive(NodeNumber(2)), "this may be the last heartbeat of a dead node");
+    }
+    apply(&mut view, vec![relayed(6)], now, &counters);
+
+    assert!(view.is_alive(NodeNumber(2)));
+}
+
 proptest! {
     #[test]
     fn arbitrary_entries_never_panic_and_listed_records_match_their_keys(
