@@ -168,6 +168,14 @@ impl Gossip {
         answer.await.map_err(|_| Stopped)
     }
 
+    /// Fetches the changes that `peer` knows, for a caller that waits for them. Never blocks. This does nothing in a small
+    /// cluster, where all changes are pushed at once.
+    pub fn fetch_from(&self, peer: NodeNumber) {
+        if self.shared.with_own(|own| own.is_large && own.to_fetch.insert(peer)) {
+            self.shared.wake.notify_one();
+        }
+    }
+
     /// Returns the counters since the start of the node.
     pub fn counters(&self) -> GossipCounters {
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);

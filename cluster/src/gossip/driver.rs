@@ -32,6 +32,8 @@ const ACQUAINTANCE: Duration = Duration::from_secs(3);
 
 /// The time between two reads of chitchat's state while changes flood a large cluster.
 const FLOOD_COALESCE: Duration = Duration::from_millis(250);
+/// For this long after a fetch, the state is read as often as without a flood, because a caller waits for it.
+const FETCH_TIME: Duration = Duration::from_millis(200);
 
 pub(super) type VersionReply = oneshot::Sender<(u64, u64)>;
 
@@ -73,6 +75,8 @@ struct Driver<'s> {
     next_round: Instant,
     /// Heartbeats are expected at the rate of a large cluster until this time.
     has_grace_until: Instant,
+    /// The answers to fetches are expected until this time.
+    fetches_until: Instant,
     pending_replies: &'s mut Vec<VersionReply>,
 }
 
@@ -108,6 +112,7 @@ pub(super) async fn run(
         started: Instant::now(),
         next_round: Instant::now(),
         has_grace_until: Instant::now(),
+        fetches_until: Instant::now(),
         pending_replies,
         shared: Arc::clone(&shared),
     };
@@ -179,6 +184,9 @@ impl Driver<'_> {
                     None => return End::Stopped,
                 },
                 () = shared.wake.notified() => {
+                    if self.fetch(chitchat) {
+                        next_sync = next_sync.min(Instant::now() + shared.config.coalesce);
+                    }
                     sync_due = true;
                     continue;
                 }
@@ -208,14 +216,27 @@ impl Driver<'_> {
                 }
                 Err(newer) => return End::Superseded(newer),
             }
-            let now = Instant::now();
-            next_sync = now
-                + if self.relay.is_held_back(now) {
-                    self.slowed(FLOOD_COALESCE)
-                } else {
-                    shared.config.coalesce
-                };
+            next_sync = self.next_sync(Instant::now());
         }
+    }
+
+    /// The earliest time of the read that follows the one at `now`.
+    fn next_sync(&self, now: Instant) -> Instant {
+        if self.relay.is_held_back(now) && now >= self.fetches_until {
+            now + self.slowed(FLOOD_COALESCE)
+        } else {
+            now + self.shared.config.coalesce
+        }
+    }
+
+    /// Begins the exchanges that callers have asked for. Returns whether there were any.
+    fn fetch(&mut self, chitchat: &ChitchatHandle) -> bool {
+        let peers = self.shared.with_own(|own| std::mem::take(&mut own.to_fetch));
+        for peer in &peers {
+            self.exchange(chitchat, *peer);
+            self.fetches_until = Instant::now() + FETCH_TIME;
+        }
+        !peers.is_empty()
     }
 
     /// Writes this node's entries, reads chitchat's state, publishes the members and pushes
@@ -246,6 +267,7 @@ impl Driver<'_> {
         });
         let confirmed_ms = clock::monotonic_ms() + grace.as_millis() as u64;
         let outcome = self.view.apply(observations, &heard, (now, confirmed_ms), floor, &shared.counters);
+        shared.with_own(|own| own.has_new_nodes = self.view.has_new_nodes());
         if outcome.changed {
             shared.members.send_replace(self.view.members().clone());
         }

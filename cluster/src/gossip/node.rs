@@ -51,6 +51,10 @@ pub(super) struct OwnState {
     pub(super) is_large: bool,
     /// The peers with which the driver has asked chitchat for an exchange that has not begun yet.
     pub(super) requested: BTreeSet<NodeNumber>,
+    /// The peers from which a caller wants to fetch changes. The driver has not asked chitchat for those exchanges yet.
+    pub(super) to_fetch: BTreeSet<NodeNumber>,
+    /// Whether some nodes have just become known, and count as alive with their next heartbeat.
+    pub(super) has_new_nodes: bool,
 }
 
 #[derive(Debug)]

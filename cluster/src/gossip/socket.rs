@@ -124,9 +124,9 @@ impl Socket for GossipSocket {
             count(&self.shared.counters.received);
             self.shared.with_heard(|heard| heard.insert(peer, Instant::now()));
             let is_alive = self.shared.members.borrow().get(&peer).is_some_and(|member| member.alive);
-            // In a large cluster, heartbeats alone are read at the next tick.
-            self.state_changed =
-                !is_alive || has_changes(&message) || !self.shared.with_own(|own| own.is_large);
+            // In a large cluster, heartbeats alone are usually read at the next tick.
+            let needs_heartbeats = self.shared.with_own(|own| own.has_new_nodes || !own.is_large);
+            self.state_changed = !is_alive || needs_heartbeats || has_changes(&message);
             return Ok((address(peer), message));
         }
         // The channel closes only when this socket is replaced. chitchat would report an error as a

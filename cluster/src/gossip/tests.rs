@@ -168,6 +168,35 @@ async fn trouble_on_all_nodes_of_a_large_cluster_is_only_relayed() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn node_of_a_large_cluster_pushes_a_flood_of_own_changes_in_batches() {
+    const NODES: u32 = 26;
+    const CHANGES: u64 = 100;
+    let net = Net::new();
+    let nodes = net.cluster(NODES, TICK);
+    nodes.iter().for_each(|gossip| gossip.set_large(true));
+    until_formed(&nodes, NODES).await;
+    assert_holds(&nodes[0], Duration::from_secs(5), "the start ends", |members| is_alive(members, NODES))
+        .await;
+    let pushes_for = async |ids: std::ops::Range<u64>| {
+        let before = nodes[0].counters().pushes;
+        let mut changes = tokio::time::interval(Duration::from_millis(30));
+        for id in ids.clone() {
+            changes.tick().await;
+            nodes[0].set_machine(&record(id)).unwrap();
+        }
+        for gossip in &nodes {
+            until(gossip, "the last Machine", |members| has_machine(members, 1, ids.end - 1)).await;
+        }
+        nodes[0].counters().pushes - before
+    };
+
+    let for_one = pushes_for(0..1).await;
+    let for_flood = pushes_for(1..1 + CHANGES).await;
+
+    assert!(for_flood < for_one * CHANGES / 4, "{for_flood} pushes, and {for_one} for one change");
+}
+
+#[tokio::test(start_paused = true)]
 async fn simultaneous_changes_are_pushed_together() {
     let net = Net::new();
     let nodes = net.cluster(2, NO_TICK);
