@@ -6,9 +6,12 @@
 //! cluster view includes all reported versions. A node that dies meanwhile is left out. A node that
 //! does not answer is asked again until the deadline and is then named in the error.
 
+mod fetching;
+
 use std::fmt;
 use std::time::Duration;
 
+pub use fetching::Fetcher;
 use skein_model::cluster_view::ClusterView;
 use skein_model::wire::{NodeVersions, Query};
 use skein_model::{NodeLabel, NodeNumber, codec};
@@ -169,8 +172,7 @@ pub fn check_seen(cluster_view: &ClusterView, required: &[NodeVersions]) -> Resu
     if nodes.is_empty() && cluster_store.is_none() { Ok(()) } else { Err(NotSeen { nodes, cluster_store }) }
 }
 
-/// Waits until this node's cluster view includes all of `required`. This is the answer to
-/// `Query::Barrier`.
+/// Waits until this node's cluster view includes all of `required`.
 ///
 /// # Errors
 /// [`NotSeen`] with the state that is missing at the deadline or when no more cluster views are

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use skein_cluster::backhaul::Backhaul;
-use skein_cluster::barrier::{BarrierError, BarrierPeers, GossipOnly};
+use skein_cluster::barrier::{BarrierError, BarrierPeers, Fetcher, GossipOnly};
 use skein_cluster::gossip::{Gossip, Membership as _, ValueTooLong};
 use skein_cluster::{ClusterViewReader, barrier};
 use skein_machine::Machines;
@@ -21,6 +21,8 @@ use tokio::time::Instant;
 const BYSTANDER_TIME: Duration = Duration::from_secs(2);
 /// The same for a node that was late the last time.
 const LAGGARD_TIME: Duration = Duration::from_millis(200);
+/// The timeout for the version of a node whose changes are fetched.
+const FETCH_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Debug, thiserror::Error)]
 pub enum ConvergenceError {
@@ -63,7 +65,8 @@ impl Convergence {
     /// When `timeout` has passed; the error names the nodes that are behind.
     pub async fn barrier(&self, timeout: Duration) -> Result<(), ConvergenceError> {
         let own = self.own_versions().await?;
-        barrier::run(&self.reader, own, &self.backhaul, Instant::now() + timeout).await?;
+        let peers = self.fetcher().among(&self.backhaul);
+        barrier::run(&self.reader, own, &peers, Instant::now() + timeout).await?;
         Ok(())
     }
 
@@ -73,8 +76,26 @@ impl Convergence {
     /// As [`Self::barrier`].
     pub async fn gossip_barrier(&self, timeout: Duration) -> Result<(), ConvergenceError> {
         let own = NodeVersions { applied: 0, ..self.own_versions().await? };
-        barrier::run(&self.reader, own, &GossipOnly(self.backhaul.clone()), Instant::now() + timeout).await?;
+        let peers = GossipOnly(self.backhaul.clone());
+        barrier::run(&self.reader, own, &self.fetcher().among(&peers), Instant::now() + timeout).await?;
         Ok(())
+    }
+
+    /// In a large cluster, asks `node` for its latest changes, which relays may bring only seconds later.
+    pub(crate) async fn fetch_from(&self, node: NodeNumber) {
+        if node == self.number || !self.cluster_store.state().is_large_cluster() {
+            return;
+        }
+
+        let deadline = Instant::now() + FETCH_TIMEOUT;
+        let version = self.fetcher().among(&self.backhaul).version(node, deadline);
+        if let Err(error) = version.await {
+            tracing::debug!(%node, error, "the changes of a node were not fetched");
+        }
+    }
+
+    fn fetcher(&self) -> Fetcher<'_> {
+        Fetcher { gossip: &self.gossip, reader: &self.reader }
     }
 
     /// A barrier for what the `involved` nodes know. The other nodes only pass requests on, and hold those for which
@@ -97,6 +118,7 @@ impl Convergence {
         );
         let (involved, mut bystanders): (Vec<_>, Vec<_>) =
             others.into_iter().partition(|node| involved.contains(node));
+        let peers = &self.fetcher().among(peers);
         let required =
             barrier::run_among(&self.reader, own, &involved, peers, Instant::now() + timeout).await?;
         let proximity = self.backhaul.proximity();

@@ -7,7 +7,7 @@ use http::{HeaderName, HeaderValue, Request};
 use skein_clock as clock;
 use skein_cluster::BoxFuture;
 use skein_cluster::backhaul::{FrameStream, Inbound};
-use skein_cluster::barrier::{self, wait_until_seen};
+use skein_cluster::barrier::{self, Fetcher};
 use skein_model::facts::NEWEST_LEVEL;
 use skein_model::id::InvalidId;
 use skein_model::wire::{ApiAnswer, ApiCall, OpenTerminal, Outbound, OutboundDatagrams, Preamble, Query};
@@ -62,9 +62,8 @@ impl Inbound for NodeInbound {
                         versions.iter_mut().for_each(|versions| versions.applied = 0);
                     }
                     let deadline = Instant::now() + barrier::ANSWER_TIMEOUT;
-                    wait_until_seen(&this.node.reader, &versions, deadline)
-                        .await
-                        .map_err(|error| error.to_string())?;
+                    let fetcher = Fetcher { gossip: &this.node.gossip, reader: &this.node.reader };
+                    fetcher.answer(peer, &versions, deadline).await.map_err(|error| error.to_string())?;
                     this.node.apply_policies();
                     Ok(Bytes::new())
                 }

@@ -2,13 +2,13 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
 use skein_model::cluster_view::{Changes, NodeFacts, fold};
-use skein_model::facts::Facts;
+use skein_model::facts::{Facts, LARGE_CLUSTER};
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
 use super::*;
-use crate::gossip::net::{Net, config as gossip_config, node, record, until};
-use crate::gossip::{Gossip, Members, Membership as _};
+use crate::gossip::net::{Net, config as gossip_config, node, record};
+use crate::gossip::{Gossip, Membership as _};
 use crate::publish::{self, Inputs};
 use crate::published_view::{self, ClusterViewPublisher};
 
@@ -208,7 +208,7 @@ struct TestNode {
     cluster_store: watch::Sender<(u64, Arc<Facts>)>,
 }
 
-/// Queries nodes in the same process.
+/// Queries nodes in the same process, for node 1.
 struct Direct(Arc<Vec<TestNode>>);
 
 impl BarrierPeers for Direct {
@@ -223,14 +223,45 @@ impl BarrierPeers for Direct {
         required: Vec<NodeVersions>,
         deadline: Instant,
     ) -> BoxFuture<'static, Result<(), String>> {
-        let reader = self.0[node.0 as usize - 1].reader.clone();
+        let nodes = Arc::clone(&self.0);
         Box::pin(async move {
-            wait_until_seen(&reader, &required, deadline).await.map_err(|missing| missing.to_string())
+            let answer = nodes[node.0 as usize - 1].fetcher().answer(NodeNumber(1), &required, deadline);
+            answer.await.map_err(|missing| missing.to_string())
         })
     }
 }
 
 impl TestNode {
+    /// Starts a cluster, and returns when each node's cluster view has all nodes alive.
+    async fn cluster(net: &Arc<Net>, count: u32, tasks: &mut JoinSet<()>) -> Arc<Vec<Self>> {
+        let test_node = |gossip: Gossip| {
+            gossip.set_large(count as usize > LARGE_CLUSTER);
+            let cluster_store = watch::Sender::new((1, Arc::new(Facts::default())));
+            let (publisher, reader) = published_view::channel(ClusterView::default());
+            let inputs = Inputs {
+                members: gossip.members(),
+                cluster_store: cluster_store.subscribe(),
+                cached_configs: Vec::new(),
+                configs: mpsc::channel(1).1,
+            };
+            tasks.spawn(publish::run(inputs, publisher, Arc::default(), CancellationToken::new()));
+            Self { gossip, reader, cluster_store }
+        };
+        let nodes = Vec::from_iter(net.cluster(count, gossip_config(1, 1).tick).into_iter().map(test_node));
+
+        for node in &nodes {
+            let mut versions = node.reader.watch();
+            while node.reader.load().nodes.values().filter(|node| node.alive).count() < nodes.len() {
+                versions.changed().await.unwrap();
+            }
+        }
+        Arc::new(nodes)
+    }
+
+    fn fetcher(&self) -> Fetcher<'_> {
+        Fetcher { gossip: &self.gossip, reader: &self.reader }
+    }
+
     async fn versions(&self, node: NodeNumber) -> NodeVersions {
         let (generation, version) = self.gossip.own_version().await.unwrap();
         let applied = self.cluster_store.borrow().0;
@@ -243,29 +274,7 @@ impl TestNode {
 async fn all_nodes_have_a_change_after_the_barrier() {
     let net = Net::new();
     let mut tasks = JoinSet::new();
-    let test_node = |gossip: Gossip| {
-        let cluster_store = watch::Sender::new((1, Arc::new(Facts::default())));
-        let (publisher, reader) = published_view::channel(ClusterView::default());
-        let configs = mpsc::channel(1).1;
-        let members = gossip.members();
-        let cluster_store_facts = cluster_store.subscribe();
-        let inputs =
-            Inputs { members, cluster_store: cluster_store_facts, cached_configs: Vec::new(), configs };
-        tasks.spawn(publish::run(inputs, publisher, Arc::default(), CancellationToken::new()));
-        TestNode { gossip, reader, cluster_store }
-    };
-    let tick = gossip_config(1, 1).tick;
-    let nodes: Arc<Vec<TestNode>> = Arc::new(net.cluster(4, tick).into_iter().map(test_node).collect());
-    let formed = |members: &Members| {
-        (1..=4).all(|node| members.get(&NodeNumber(node)).is_some_and(|facts| facts.alive))
-    };
-    for node in nodes.iter() {
-        until(&node.gossip, "all alive", formed).await;
-        let mut versions = node.reader.watch();
-        while node.reader.load().nodes.values().filter(|node| node.alive).count() < 4 {
-            versions.changed().await.unwrap();
-        }
-    }
+    let nodes = TestNode::cluster(&net, 4, &mut tasks).await;
     let peers = Direct(Arc::clone(&nodes));
     for id in 0..20u64 {
         let node = &nodes[id as usize % 4];
@@ -295,4 +304,33 @@ async fn all_nodes_have_a_change_after_the_barrier() {
         net.restore_link(1, other);
     }
     run(&nodes[0].reader, own, &peers, in_five_seconds()).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn barrier_of_a_large_cluster_fetches_changes_that_no_relay_brings() {
+    const NODES: u32 = 26;
+    /// This node is no neighbour of node 1.
+    const FAR: u32 = 12;
+    let net = Net::new();
+    let mut tasks = JoinSet::new();
+    let nodes = TestNode::cluster(&net, NODES, &mut tasks).await;
+    for other in (2..=NODES).filter(|other| *other != FAR) {
+        net.cut_link(1, other);
+    }
+    let [first, far] = [1, FAR].map(|number| &nodes[number as usize - 1]);
+    let direct = Direct(Arc::clone(&nodes));
+    let barrier = async |peers: &dyn BarrierPeers| {
+        let own = first.versions(NodeNumber(1)).await;
+        run_among(&first.reader, own, &[NodeNumber(FAR)], peers, Instant::now() + Duration::from_secs(1))
+            .await
+    };
+
+    far.gossip.set_machine(&record(5)).unwrap();
+    barrier(&direct).await.unwrap_err();
+    barrier(&first.fetcher().among(&direct)).await.unwrap();
+    assert!(first.reader.load().machine(record(5).id).is_some());
+
+    first.gossip.set_machine(&record(6)).unwrap();
+    barrier(&direct).await.unwrap();
+    assert!(far.reader.load().machine(record(6).id).is_some());
 }

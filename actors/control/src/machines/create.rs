@@ -10,7 +10,7 @@ use skein_machine::validate::check_and_set_defaults;
 use skein_model::cluster_view::MachineView;
 use skein_model::facts::{App, IMAGES_LEVEL};
 use skein_model::machine::{MachineConfig, MachineJson};
-use skein_model::{AppId, MachineId, NodeNumber};
+use skein_model::{AppId, NodeNumber};
 use skein_releases::placement::{Needs, primary_region};
 
 use super::config::LSVD;
@@ -56,7 +56,7 @@ impl Control {
             let created: CreatedMachine = leader
                 .post_to_decide(call, path_in(app, "machines"), &body, write_timeout(Some(&config)))
                 .await?;
-            wait_until_visible(self, app.id, created.machine.id).await?;
+            wait_until_visible(self, app.id, &created.machine).await?;
             return Ok(created);
         }
         // The name stays reserved until this node's cluster view has the new Machine.
@@ -78,7 +78,7 @@ impl Control {
                 peer.post(call, path_in(app, "machines"), &body, write_timeout(body.config.as_ref())).await?
             }
         };
-        wait_until_visible(self, app.id, created.machine.id).await?;
+        wait_until_visible(self, app.id, &created.machine).await?;
         Ok(created)
     }
 
@@ -216,11 +216,20 @@ fn warn_of_useless_standby(control: &Control, app: AppId, standby: &MachineJson)
 ///
 /// # Errors
 /// When the app was deleted in the meantime. The Machine's node then destroys the Machine.
-async fn wait_until_visible(control: &Control, app: AppId, id: MachineId) -> Result<(), ControlError> {
+async fn wait_until_visible(
+    control: &Control,
+    app: AppId,
+    created: &MachineJson,
+) -> Result<(), ControlError> {
+    let id = created.id;
     let reader = &control.node().reader;
     let mut versions = reader.watch();
     let exists = || control.facts().app(app).is_some();
     let visible = async {
+        if let Some(node) = created.node.as_ref().and_then(|name| control.number_of(name).ok()) {
+            control.convergence().fetch_from(node).await;
+        }
+
         let mut was_seen = false;
         while exists() {
             match reader.load().machine(id) {
