@@ -4,13 +4,14 @@
 //! in a task, and a repetition waits for that task instead of sending the same bytes again.
 //!
 //! openraft also sends all its heartbeats to learners. In a large cluster, most of those that repeat the last one are left out.
+//! While entries keep coming, such a learner gets them in batches, because each append costs it a write to its disk.
 
 use std::time::Duration;
 
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
 use openraft::{LogId, Vote};
 use tokio::task::JoinSet;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep_until};
 
 use super::link::{CallError, Link};
 use super::types::{Id, Types};
@@ -20,6 +21,8 @@ type Answer = Result<AppendEntriesResponse<Id>, CallError>;
 /// How long a learner of a large cluster gets no heartbeat while there is nothing new. One that has restarted may need it
 /// to learn what is committed.
 const LEARNER_PAUSE: Duration = Duration::from_millis(3_500);
+/// The time between two such batches. It is shorter than the time that openraft waits for an append.
+const BATCH_PAUSE: Duration = Duration::from_millis(250);
 
 /// What a heartbeat says: the vote, the last entry, and the last committed one.
 type Heartbeat = (Vote<Id>, Option<LogId<Id>>, Option<LogId<Id>>);
@@ -72,12 +75,54 @@ impl Appends {
         // Each heartbeat is sent, because the one before may be lost. The first new answer counts.
         while last.is_none() && in_flight.tasks.try_join_next().is_some() {}
         if last.is_none() || in_flight.tasks.is_empty() {
-            let link = link.clone();
-            in_flight.tasks.spawn(async move { link.append(request).await });
+            in_flight.tasks.spawn(paced_append(link.clone(), request));
         }
         let joined = in_flight.tasks.join_next().await.and_then(Result::ok);
         let answer = joined.ok_or_else(|| link.error("the append's task has failed"))??;
         let is_partial = answer.is_success() && in_flight.last < last;
         Ok(if is_partial { AppendEntriesResponse::PartialSuccess(in_flight.last) } else { answer })
+    }
+}
+
+/// Sends an append. In a flood of entries, it holds the answer of a large cluster's learner back, and so the next append.
+async fn paced_append(link: Link, request: AppendEntriesRequest<Types>) -> Answer {
+    let next_batch = Instant::now() + BATCH_PAUSE;
+    let is_flood = shows_flood(&request);
+
+    let answer = link.append(request).await?;
+    if is_flood && answer.is_success() && link.is_quiet_learner() {
+        sleep_until(next_batch).await;
+    }
+    Ok(answer)
+}
+
+/// Whether entries come faster than the receiver takes them. That does not count if it has to catch up with older ones.
+fn shows_flood(request: &AppendEntriesRequest<Types>) -> bool {
+    matches!(&request.entries[..], [_, .., last] if Some(last.log_id) >= request.leader_commit)
+}
+
+#[cfg(test)]
+mod tests {
+    use openraft::{CommittedLeaderId, EntryPayload};
+
+    use super::*;
+    use crate::cluster_store::types::Entry;
+
+    #[test]
+    fn single_entries_and_old_ones_are_no_flood() {
+        let log_id = |index| LogId::new(CommittedLeaderId::new(1, 1), index);
+        let append = |indexes: std::ops::Range<u64>| AppendEntriesRequest {
+            vote: Vote::new_committed(1, 1),
+            prev_log_id: Some(log_id(indexes.start - 1)),
+            entries: indexes
+                .map(|index| Entry { log_id: log_id(index), payload: EntryPayload::Blank })
+                .collect(),
+            leader_commit: Some(log_id(100)),
+        };
+
+        assert!(shows_flood(&append(99..101)) && shows_flood(&append(101..103)));
+        assert!(!shows_flood(&append(101..101)), "a heartbeat");
+        assert!(!shows_flood(&append(101..102)), "a single write");
+        assert!(!shows_flood(&append(1..65)), "a learner that catches up");
     }
 }

@@ -30,6 +30,9 @@ const MAX_LAG: u64 = 100;
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The pause before a failed change is retried, and the longest interval between two checks.
 const PAUSE: Duration = Duration::from_millis(250);
+/// The pause after learners were added to a large cluster, for each of its learners. At each change of the members, openraft
+/// gives up all appends that are under way, so constant changes would keep new learners from catching up.
+const PAUSE_PER_LEARNER: Duration = Duration::from_millis(5);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum MembershipChange {
@@ -210,6 +213,10 @@ impl MembershipTask {
                 && !self.gives_vote_to_removed(step).await
                 && apply_step(&self.raft, &view, step).await
             {
+                drop(turn);
+                if matches!(step, MembershipChange::AddLearners(_)) && state.is_large_cluster() {
+                    tokio::time::sleep(PAUSE_PER_LEARNER * view.learners.len() as u32).await;
+                }
                 continue;
             }
             drop(turn);
