@@ -8,8 +8,7 @@ use skein_cluster::gossip::{Gossip, Membership as _};
 use skein_machine::Machines;
 use skein_model::MachineId;
 use skein_model::NodeNumber;
-use skein_model::facts::FAILOVER_LEVEL;
-use skein_model::facts::{Facts, LARGE_CLUSTER};
+use skein_model::facts::{FAILOVER_LEVEL, Facts};
 use skein_model::key::NodeRecord;
 use skein_model::record::{MachineRecord, Standing};
 use skein_progress as progress;
@@ -47,8 +46,7 @@ pub(super) fn apply_nodes(
     backhaul.set_fenced(state.fenced().iter().copied().collect());
     // A node that has just joined has no facts yet.
     backhaul.allow_wide_windows(state.settings().is_none() || state.level() >= CREDITS_LEVEL);
-    // A node that has just joined reads the cluster store from its beginning, when the cluster was small.
-    let is_large = state.is_large_cluster() || (state.node(own).is_none() && own.0 as usize > LARGE_CLUSTER);
+    let is_large = state.is_large_cluster_for(own);
     backhaul.connect_on_demand(is_large);
     gossip.set_large(is_large);
     backhaul.set_peers(&peers);

@@ -14,6 +14,7 @@ use super::Facts;
 use super::command::{Command, Outcome, Refusal};
 use super::fact::FactKey;
 use super::types::apps::{Deferred, Work};
+use crate::id::NodeNumber;
 
 /// The newest level that this binary can read.
 pub const NEWEST_LEVEL: u32 = 6;
@@ -54,6 +55,11 @@ impl Facts {
     /// Whether the nodes gossip less often, and connect to each other only on demand.
     pub fn is_large_cluster(&self) -> bool {
         self.level() >= LARGE_CLUSTER_LEVEL && self.nodes().nth(LARGE_CLUSTER).is_some()
+    }
+
+    /// The same for the node `own`. One that has just joined reads the facts from their beginning, when the cluster was small.
+    pub fn is_large_cluster_for(&self, own: NodeNumber) -> bool {
+        self.is_large_cluster() || (self.node(own).is_none() && own.0 as usize > LARGE_CLUSTER)
     }
 }
 

@@ -15,6 +15,7 @@ use skein_model::{NodeNumber, Random, codec};
 use tokio::time::{Instant, timeout_at};
 use ulid::Ulid;
 
+use super::freshness::Freshness;
 use super::leaving::HANDOVER_TIMEOUT;
 use super::message::{Accepted, NotAccepted, Request, Response};
 use super::transfer::transfer_time;
@@ -161,6 +162,26 @@ impl ClusterStore {
             let (_, index) = self.propose(Command::EndChallenge { host }).await?;
             if self.applied() < index { Err(ProposeError::Timeout) } else { Ok(()) }
         })
+    }
+
+    /// As [`Self::catch_up`], for what was accepted before this node started.
+    ///
+    /// In a large cluster this waits for the regular comparison with the leader, which takes some seconds. With an entry for
+    /// each start, nodes that start together would make all nodes write that many entries.
+    ///
+    /// # Errors
+    /// As [`Self::catch_up`].
+    pub async fn catch_up_with_start(&self) -> Result<(), ProposeError> {
+        if !self.state().is_large_cluster_for(self.0.config.node) {
+            return self.catch_up().await;
+        }
+
+        let mut freshness = self.0.comparison.freshness.subscribe();
+        let confirmed = freshness.wait_for(Freshness::was_current_since_start);
+        match tokio::time::timeout(self.0.config.write_timeout, confirmed).await {
+            Ok(Ok(_)) => Ok(()),
+            Ok(Err(_)) | Err(_) => Err(ProposeError::Timeout),
+        }
     }
 
     pub(super) async fn carry_out(

@@ -341,6 +341,45 @@ async fn learner_of_a_large_cluster_gets_few_heartbeats_and_all_changes() {
 
     cluster_stores[0].propose(app(1, "late")).await.unwrap();
     until_facts(&cluster.node(learner.0), has_app("late")).await;
+
+    let mut flood = tokio::task::JoinSet::new();
+    for n in 0..50 {
+        let writer = cluster.node(learner.0);
+        flood.spawn(async move { writer.propose(app(10 + n, &format!("flood-{n}"))).await.unwrap() });
+    }
+    flood.join_all().await;
+    assert_eq!(cluster.node(learner.0).state().apps().count(), 51);
+
+    cluster.stop(learner.0).await;
+    let (_, last_entry) = cluster.node(voter.0).propose(app(2, "missed")).await.unwrap();
+    let restarted = cluster.open(learner.0).await;
+    restarted.catch_up_with_start().await.unwrap();
+    assert_eq!(restarted.applied(), last_entry, "it has the missed entry, and has not added one");
+}
+
+/// A slow election can leave a follower with a later vote for the node that has won it.
+#[tokio::test(flavor = "multi_thread")]
+async fn leader_that_meets_a_later_vote_for_itself_is_elected_again() {
+    let (cluster, cluster_stores) = Cluster::start(3).await;
+    let [leader, follower, third] = leader_first(&cluster_stores).await.try_into().unwrap();
+    cluster.isolate(follower);
+    // With this entry, only the leader can win an election.
+    cluster.node(leader).propose(app(10, "before")).await.unwrap();
+    cluster.stop(third).await;
+    let request = openraft::raft::VoteRequest {
+        vote: openraft::Vote::new(cluster.node(leader).status().term + 10, leader),
+        last_log_id: cluster.node(leader).0.raft.metrics().borrow().last_applied,
+    };
+    let mut attempts = tokio::time::interval(Duration::from_millis(20));
+    // The follower refuses votes for a while after the last heartbeat.
+    while !cluster.node(follower).0.raft.vote(request.clone()).await.unwrap().vote_granted {
+        attempts.tick().await;
+    }
+
+    cluster.heal();
+
+    until_facts(&cluster.node(follower), has_app("before")).await;
+    cluster.node(follower).propose(app(11, "after")).await.unwrap();
 }
 
 /// Removes a node, which then ends at once.
