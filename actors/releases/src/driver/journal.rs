@@ -21,6 +21,37 @@ enum Entry {
     Status(ReleaseProgress, oneshot::Sender<()>),
 }
 
+/// The entries of one write.
+#[derive(Default)]
+struct Batch {
+    progress: ReleaseProgress,
+    /// Dropping these tells the callers that their status is written.
+    waiting: Vec<oneshot::Sender<()>>,
+}
+
+impl Batch {
+    async fn collect(first: Entry, entries: &mut mpsc::UnboundedReceiver<Entry>, is_large: bool) -> Self {
+        let deadline = Instant::now() + LARGE_CLUSTER_DELAY;
+        let mut batch = Self::default();
+        let mut next = Some(first);
+        while let Some(entry) = next {
+            match entry {
+                Entry::Line(line) => batch.progress.lines.push(line.chars().take(MAX_LINE_CHARS).collect()),
+                Entry::Status(status, sender) => {
+                    batch.progress = ReleaseProgress { lines: batch.progress.lines, ..status };
+                    batch.waiting.push(sender);
+                }
+            }
+            next = if is_large && batch.waiting.is_empty() {
+                timeout_at(deadline, entries.recv()).await.ok().flatten()
+            } else {
+                entries.try_recv().ok()
+            };
+        }
+        batch
+    }
+}
+
 pub(super) struct Journal(mpsc::UnboundedSender<Entry>);
 
 impl Journal {
@@ -31,26 +62,9 @@ impl Journal {
         let writing = async move {
             while let Some(first) = entries.recv().await {
                 let is_large = host.current_facts().is_large_cluster();
-                let deadline = Instant::now() + LARGE_CLUSTER_DELAY;
-                let mut progress = ReleaseProgress::default();
-                let mut waiting = Vec::new();
-                let mut next = Some(first);
-                while let Some(entry) = next {
-                    match entry {
-                        Entry::Line(line) => progress.lines.push(line.chars().take(MAX_LINE_CHARS).collect()),
-                        Entry::Status(status, sender) => {
-                            progress = ReleaseProgress { lines: progress.lines, ..status };
-                            waiting.push(sender);
-                        }
-                    }
-                    next = if is_large && waiting.is_empty() {
-                        timeout_at(deadline, entries.recv()).await.ok().flatten()
-                    } else {
-                        entries.try_recv().ok()
-                    };
-                }
-
+                let Batch { progress, waiting } = Batch::collect(first, &mut entries, is_large).await;
                 insist(host, Command::AdvanceRelease { app, number, driver, progress }).await;
+                drop(waiting);
             }
         };
         (Self(sender), writing)
@@ -77,5 +91,30 @@ pub(super) async fn insist(host: &impl Host, command: Command) {
         tracing::warn!(%error, "the progress of a release is not in the cluster store yet");
         progress::failed(error);
         tokio::time::sleep(RETRY_PAUSE).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn only_lines_of_a_large_cluster_wait_for_further_ones() {
+        let line = || Entry::Line("a step".to_owned());
+        let status = || Entry::Status(ReleaseProgress::default(), oneshot::channel().0);
+        for (is_large, second, wait) in [
+            (false, line(), Duration::ZERO),
+            (true, line(), LARGE_CLUSTER_DELAY),
+            (true, status(), Duration::ZERO),
+        ] {
+            let (sender, mut entries) = mpsc::unbounded_channel();
+            sender.send(second).unwrap();
+            let began = Instant::now();
+
+            let batch = Batch::collect(line(), &mut entries, is_large).await;
+
+            assert_eq!(began.elapsed(), wait);
+            assert_eq!(batch.progress.lines.len() + batch.waiting.len(), 2);
+        }
     }
 }
