@@ -74,8 +74,8 @@ impl Fleet for ApiFleet {
         self.client.machine(&self.app, &id).await.map_err(failure)
     }
 
-    async fn is_routed(&self, id: MachineId) -> Result<bool, FleetError> {
-        Ok(self.client.seen_machine(id).await.map_err(failure)?.iter().any(|view| view.healthy))
+    async fn is_routed(&self, machine: &MachineJson) -> Result<bool, FleetError> {
+        Ok(self.client.seen_machine(machine.id).await.map_err(failure)?.iter().any(|view| view.healthy))
     }
 
     async fn is_portable(&self) -> Result<bool, FleetError> {

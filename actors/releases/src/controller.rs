@@ -129,7 +129,7 @@ pub async fn report(host: &impl Host, app: AppId) -> Result<(), RolloutError> {
 }
 
 async fn catch_up(host: &impl Host) {
-    while let Err(error) = host.catch_up().await {
+    while let Err(error) = host.catch_up_with_start().await {
         tracing::debug!(%error, "the controller waits for the cluster store");
         sleep(RETRY_PAUSE).await;
     }

@@ -91,7 +91,7 @@ pub trait Fleet: Clone + Send + Sync + 'static {
     fn nodes(&self) -> impl Reply<Vec<KnownNode>>;
     fn machine(&self, id: MachineId, node: &NodeName) -> impl Reply<MachineJson>;
     /// Whether edges know that the Machine accepts connections.
-    fn is_routed(&self, id: MachineId) -> impl Reply<bool>;
+    fn is_routed(&self, machine: &MachineJson) -> impl Reply<bool>;
     /// Whether Machines share the ports of their host.
     fn is_portable(&self) -> impl Reply<bool>;
     /// The lines with numbers above `after`.
@@ -165,6 +165,10 @@ pub trait Host: Clone + Send + Sync + 'static {
     fn propose(&self, command: Command) -> impl Reply<()>;
     /// Waits until this node has all facts that the cluster store has now.
     fn catch_up(&self) -> impl Reply<()>;
+    /// The same for the facts that it had when this node started.
+    fn catch_up_with_start(&self) -> impl Reply<()> {
+        self.catch_up()
+    }
     fn copy_volume(
         &self,
         fleet: &Self::Fleet,

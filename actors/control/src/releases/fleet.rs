@@ -13,7 +13,7 @@ use skein_cluster::barrier::GossipOnly;
 use skein_entropy::Entropy;
 use skein_model::facts::App;
 use skein_model::isolation::Isolation;
-use skein_model::machine::{GoDuration, MachineJson};
+use skein_model::machine::{GoDuration, MachineJson, MachineState};
 use skein_model::wire::NodeVersions;
 use skein_model::{AppId, MachineId, NodeName, NodeNumber, Random as _, VolumeId};
 use skein_releases::fleet::{Fleet, FleetError, Launch, Order};
@@ -138,8 +138,19 @@ impl Fleet for NodeFleet {
         Ok(self.owner(id, node, false)?.get().await?)
     }
 
-    async fn is_routed(&self, id: MachineId) -> Result<bool, FleetError> {
-        Ok(self.control.node().reader.load().machine(id).is_some_and(|machine| machine.record.healthy))
+    async fn is_routed(&self, machine: &MachineJson) -> Result<bool, FleetError> {
+        if self.control.node().reader.load().machine(machine.id).is_some_and(|seen| seen.record.healthy) {
+            return Ok(true);
+        }
+
+        let may_be_healthy = machine.state == MachineState::Started
+            && machine.checks.iter().all(|check| check.status == "passing");
+        if may_be_healthy
+            && let Some(node) = machine.node.as_ref().and_then(|name| self.control.number_of(name).ok())
+        {
+            self.control.convergence().fetch_from(node).await;
+        }
+        Ok(false)
     }
 
     async fn is_portable(&self) -> Result<bool, FleetError> {

@@ -87,6 +87,10 @@ impl Host for NodeHost {
         Ok(self.control.node().cluster_store.catch_up().await.map_err(ControlError::from)?)
     }
 
+    async fn catch_up_with_start(&self) -> Result<(), FleetError> {
+        Ok(self.control.node().cluster_store.catch_up_with_start().await.map_err(ControlError::from)?)
+    }
+
     async fn copy_volume(
         &self,
         fleet: &NodeFleet,

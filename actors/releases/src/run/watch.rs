@@ -93,7 +93,8 @@ impl<F: Fleet> Run<F> {
         loop {
             let machine = self.machine(id, node).await?;
             let region = machine.region;
-            let verdict = watch.observe(&machine, retry(|| self.fleet.is_routed(id)).await?, began.elapsed());
+            let is_routed = retry(|| self.fleet.is_routed(&machine)).await?;
+            let verdict = watch.observe(&machine, is_routed, began.elapsed());
             match &verdict {
                 Verdict::Healthy | Verdict::Stopped => return Ok((machine, verdict)),
                 Verdict::Done => {

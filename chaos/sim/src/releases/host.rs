@@ -210,10 +210,10 @@ impl Fleet for SimHost {
         self.call(node, |world, node| Ok(own(world, node, id)?.json.clone())).await
     }
 
-    async fn is_routed(&self, id: MachineId) -> Result<bool, FleetError> {
+    async fn is_routed(&self, MachineJson { id, .. }: &MachineJson) -> Result<bool, FleetError> {
         // A worker counts as healthy as soon as it runs.
         let is_routed = |machine: &Machine| machine.is_healthy() || machine.json.config.services.is_empty();
-        Ok(self.world.get().machines().any(|machine| machine.json.id == id && is_routed(machine)))
+        Ok(self.world.get().machines().any(|machine| machine.json.id == *id && is_routed(machine)))
     }
 
     async fn is_portable(&self) -> Result<bool, FleetError> {
