@@ -1,13 +1,14 @@
 //! A running cluster on this host, as controlled by its launcher.
 
 mod membership;
+mod visibility;
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use nix::sys::signal::Signal;
-use skein_api_client::{Call, CallError, Client, ErrorChain};
-use skein_api_types::{ApiJson, ClusterJson, CreateJoinToken, NodeJson, OtlpJson, RunningNodeJson};
+use skein_api_client::{Call, Client, ErrorChain};
+use skein_api_types::{ApiJson, ClusterJson, CreateJoinToken, OtlpJson, RunningNodeJson};
 use skein_model::NodeName;
 use skein_model::isolation::Isolation;
 use tokio::net::TcpListener;
@@ -27,10 +28,6 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
 /// The time between SIGTERM and SIGKILL.
 const TERMINATION_TIMEOUT: Duration = Duration::from_secs(20);
-/// The time that nodes have to see each other, in addition to one second for each node.
-const READY_TIMEOUT: Duration = Duration::from_secs(60);
-/// The wait for all nodes pauses for one [`POLL_INTERVAL`] for each so many nodes.
-const NODES_PER_POLL: usize = 10;
 /// The time between the copy of a cluster store and its restoration.
 const COPY_AGE: Duration = Duration::from_secs(2);
 /// The time that [`Testbed::restart`] can take: it drains and ends the node, starts it, and waits until the
@@ -398,95 +395,6 @@ impl Testbed {
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
-    }
-
-    /// Waits until every node sees all nodes.
-    pub(crate) async fn wait_until_ready(&self) -> Result<(), TestbedError> {
-        self.wait_until_visible(Instant::now() + self.ready_timeout(), None).await?;
-        for node in &self.members() {
-            node.with(|state| state.ready = true);
-        }
-        Ok(())
-    }
-
-    /// Waits until each node sees all nodes alive and in service. With `restarted`, waits only until the
-    /// other running nodes see this node alive and in service, and it sees them alive. The others may be
-    /// draining, or partitioned from each other.
-    async fn wait_until_visible(
-        &self,
-        deadline: Instant,
-        restarted: Option<&NodeName>,
-    ) -> Result<(), TestbedError> {
-        for node in &self.members() {
-            loop {
-                let view = node.view();
-                if let ProcessState::Exited(how) = view.process_state
-                    && restarted.is_none()
-                {
-                    return Err(self.0.starter.startup_error(node, how));
-                }
-                if let Some(started) = self.members().iter().find(|node| Some(&node.spec.name) == restarted)
-                    && let ProcessState::Exited(how) = started.view().process_state
-                {
-                    return Err(self.0.starter.startup_error(started, how));
-                }
-                let Some(api) = node.view().api().map(str::to_owned) else { break };
-                let status = match self.client(&api, CALL_TIMEOUT).nodes().await {
-                    Ok(seen) => match self.describe_missing(&seen, &node.spec.name, restarted) {
-                        None => break,
-                        Some(missing) => missing,
-                    },
-                    // Another node cannot follow the cluster store, for example because its disk is full. Its API returns
-                    // 503, but its gossip still reports the restarted node.
-                    Err(CallError::Refused { status: 503, .. })
-                        if restarted.is_some_and(|restarted| *restarted != node.spec.name) =>
-                    {
-                        break;
-                    }
-                    Err(error) => ErrorChain(&error).to_string(),
-                };
-                if Instant::now() >= deadline {
-                    let what = format!("node {} does not see all nodes", node.spec.name);
-                    return Err(TestbedError::Timeout { what, waited: self.ready_timeout(), status });
-                }
-                // Each answer lists all nodes, and takes processor time from them.
-                tokio::time::sleep(POLL_INTERVAL * self.members().len().div_ceil(NODES_PER_POLL) as u32)
-                    .await;
-            }
-        }
-        Ok(())
-    }
-
-    /// Returns a description of what the node `observer` does not see yet, for [`Self::wait_until_visible`].
-    fn describe_missing(
-        &self,
-        seen: &[NodeJson],
-        observer: &NodeName,
-        restarted: Option<&NodeName>,
-    ) -> Option<String> {
-        let is_seen = |name: &NodeName, in_service: bool| {
-            seen.iter().any(|node| node.name == *name && node.alive && !(in_service && node.draining))
-        };
-        let is_visible = |node: &NodeView| {
-            let name = &node.spec.name;
-            match restarted {
-                None => is_seen(name, true),
-                Some(restarted) if restarted == name => is_seen(name, true),
-                Some(restarted) => {
-                    restarted != observer
-                        || node.process_state != ProcessState::Running
-                        || is_seen(name, false)
-                }
-            }
-        };
-        let nodes = self.nodes();
-        let missing: Vec<&str> =
-            nodes.iter().filter(|node| !is_visible(node)).map(|node| node.spec.name.as_str()).collect();
-        (!missing.is_empty()).then(|| format!("it does not see {} alive and in service", missing.join(", ")))
-    }
-
-    fn ready_timeout(&self) -> Duration {
-        READY_TIMEOUT + Duration::from_secs(self.members().len() as u64)
     }
 
     fn members(&self) -> Vec<Arc<Node>> {
