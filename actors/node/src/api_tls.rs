@@ -223,7 +223,40 @@ async fn serve_connection(
 
 #[cfg(test)]
 mod tests {
+    use rustls::crypto::CryptoProvider;
+    use rustls::crypto::ring::kx_group::{SECP384R1, X25519};
+    use rustls::sign::SingleCertAndKey;
+    use rustls::{ClientConfig, HandshakeKind, RootCertStore};
+    use tokio_rustls::TlsConnector;
+
     use super::*;
+
+    #[tokio::test]
+    async fn first_key_share_of_a_client_is_taken_without_another_round_trip() {
+        let authority = Authority::generate().unwrap();
+        let certificate = authority.certify_api(vec!["localhost".to_owned()]).unwrap();
+        let configs = TlsConfigs::new(Arc::new(SingleCertAndKey::from(certificate))).unwrap();
+        let mut roots = RootCertStore::empty();
+        roots.add(authority.certificate().into()).unwrap();
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+
+        for kx_groups in [vec![X25519, SECP384R1], vec![SECP384R1, X25519]] {
+            let provider = CryptoProvider { kx_groups: kx_groups.clone(), ..skein_tls::provider() };
+            let client = ClientConfig::builder_with_provider(Arc::new(provider))
+                .with_safe_default_protocol_versions()
+                .unwrap()
+                .with_root_certificates(roots.clone())
+                .with_no_client_auth();
+            let stream = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+            let connecting =
+                TlsConnector::from(Arc::new(client)).connect("localhost".try_into().unwrap(), stream);
+            let accepting = configs.clone().accept(listener.accept().await.unwrap().0);
+
+            let (client, _server) = tokio::try_join!(connecting, accepting).unwrap();
+
+            assert_eq!(client.get_ref().1.handshake_kind(), Some(HandshakeKind::Full), "{kx_groups:?}");
+        }
+    }
 
     #[test]
     fn one_client_cannot_take_the_connections_of_others() {
