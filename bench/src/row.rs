@@ -142,6 +142,11 @@ pub(crate) const ROWS: &[Row] = &[
     Row { name: "memory", summary: "memory of an idle node", measure: |args| Box::pin(memory::idle(args)) },
     Row { name: "up", summary: "time until a testbed is ready", measure: |args| one(up::ready(args)) },
     Row {
+        name: "up-many",
+        summary: "the same for 100 nodes, beside 10",
+        measure: |args| one(up::many(args)),
+    },
+    Row {
         name: "wake",
         summary: "a request that starts a stopped Machine, beside the process alone",
         measure: |args| one(wake::start(args)),
