@@ -123,7 +123,7 @@ fn measure_suspicion(loss: f64, seed: &Seed) -> (f64, f64) {
 pub fn page(figures: &[Figure]) -> String {
     let mut text = String::from(
         "# Gossip in simulated clusters\n\n\
-         `just sim-figures` writes this page. [Performance](../reference/performance.md#gossip-in-large-clusters) describes the \
+         `just sim-figures` writes this page. [Gossip in large clusters](gossip.md) describes the \
          measurement.\n\n\
          | nodes | loss | time until all nodes have a change, p50 / p99 | messages per change | kB per change | time until the first / all nodes detect a death | running nodes considered dead, pairs | time until a dead peer is suspected | false suspicions per link and hour |\n|---|---|---|---|---|---|---|---|---|\n",
     );
