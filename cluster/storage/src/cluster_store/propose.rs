@@ -67,7 +67,7 @@ pub enum ProposeError {
         "the disk of this node's cluster store is full; free some disk space, then the node continues without a restart"
     )]
     DiskFull,
-    /// The cluster store of this node or of the leader has stopped: it was shut down, or its disk
+    /// The cluster store of this node or of the only voter has stopped: it was shut down, or its disk
     /// failed.
     #[error("the cluster store has stopped: {0}")]
     Stopped(String),
@@ -359,6 +359,10 @@ impl ClusterStore {
             }
         };
         match answer {
+            // The other voters elect a successor.
+            Ok(Response::Propose(Err(NotAccepted::Stopped(reason)))) if self.view().voters.len() > 1 => {
+                Err(NotAccepted::NoLeader(format!("node {leader} has stopped: {reason}")))
+            }
             Ok(Response::Propose(answer)) => answer,
             Ok(_) => Err(NotAccepted::NoLeader(format!("node {leader} gave an unexpected answer"))),
             Err(error) => Err(NotAccepted::NoLeader(error.to_string())),

@@ -38,6 +38,29 @@ async fn new_leader_accepts_writes_after_the_leader_died() {
     until_facts(&restarted, has_app("after")).await;
 }
 
+/// A node that shuts down, or whose disk has failed, still answers messages.
+#[tokio::test(flavor = "multi_thread")]
+async fn write_waits_for_the_successor_of_a_leader_that_has_stopped() {
+    let (cluster, cluster_stores) = Cluster::start(3).await;
+    let leader = until(&cluster_stores[0], |s| s.leader.is_some()).await.leader.unwrap();
+    let follower = cluster_stores.iter().find(|store| store.0.config.node != leader).unwrap();
+    cluster.node(leader.0).stop_writes().await;
+
+    follower.propose(app(10, "after")).await.unwrap();
+
+    assert!(follower.state().app_by_name("after").is_some());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn write_fails_with_the_cause_if_the_only_voter_has_stopped() {
+    let (_cluster, cluster_stores) = Cluster::start(2).await;
+    cluster_stores[0].stop_writes().await;
+
+    let refused = cluster_stores[1].propose(app(10, "after")).await;
+
+    assert!(matches!(refused, Err(ProposeError::Stopped(_))), "{refused:?}");
+}
+
 /// Without a quorum, a write fails with the numbers of voters instead of blocking.
 #[tokio::test(flavor = "multi_thread")]
 async fn writes_are_refused_until_the_quorum_is_back() {
