@@ -1,5 +1,6 @@
 //! Draining and removing nodes, the limits of their proxies, and their actors.
 
+use std::pin::pin;
 use std::time::Duration;
 
 use axum::extract::{Path, State};
@@ -27,6 +28,8 @@ use crate::{ApiState, forward};
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
 /// The timeout for the other nodes to learn that a node drains or is removed.
 const BARRIER_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a node whose own removal seems to have failed waits for the news that it has succeeded.
+const REMOVAL_NEWS_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) fn number_of(state: &ApiState, name: &str) -> Result<NodeNumber, ApiError> {
     let facts = state.facts();
@@ -168,10 +171,11 @@ pub(super) async fn remove(
             "the cluster store's leader is removed without handing over the leadership"
         );
     }
-    tokio::select! {
-        removed = state.propose(Command::RemoveNode { number }) => drop(removed?),
-        // The other nodes may close their connections to this removed node before the cluster store's response arrives.
-        () = this_node.until_removed(), if number == this_node.number => return Ok(ok_true()),
+    let proposal = state.propose(Command::RemoveNode { number });
+    if number != this_node.number {
+        proposal.await?;
+    } else if own_removal(proposal, this_node.until_removed()).await?.is_none() {
+        return Ok(ok_true());
     }
     skein_events::emit(skein_events::event(
         EventKind::NodeChange,
@@ -185,6 +189,25 @@ pub(super) async fn remove(
         );
     }
     Ok(ok_true())
+}
+
+/// Waits for the outcome of this node's own removal. Returns `None` if the node has only learned that it is `removed`.
+///
+/// The other nodes may close their connections to a removed node before the outcome arrives. And the node stops its cluster
+/// store as soon as it learns of its removal, which fails the `proposal`.
+async fn own_removal<T>(
+    proposal: impl Future<Output = Result<T, ApiError>>,
+    removed: impl Future<Output = ()>,
+) -> Result<Option<T>, ApiError> {
+    let mut removed = pin!(removed);
+    let error = tokio::select! {
+        outcome = proposal => match outcome {
+            Ok(outcome) => return Ok(Some(outcome)),
+            Err(error) => error,
+        },
+        () = &mut removed => return Ok(None),
+    };
+    tokio::time::timeout(REMOVAL_NEWS_TIMEOUT, removed).await.map(|()| None).map_err(|_| error)
 }
 
 /// A leader of an earlier version changes the voters after a removal, for which the others must be a quorum.
@@ -243,4 +266,37 @@ pub(super) async fn actors(
     }
     let node = state.node();
     Ok(ok(&ActorTreeJson { node: node.name.clone(), supervisors: node.actors.report().await }))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::{pending, ready};
+
+    use tokio::sync::oneshot;
+
+    use super::*;
+
+    fn stopped() -> Result<(), ApiError> {
+        Err(ApiError::unavailable("the cluster store has stopped"))
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn own_removal_succeeds_although_it_has_stopped_the_cluster_store() {
+        let (remove, removed) = oneshot::channel();
+        let proposal = async {
+            remove.send(()).unwrap();
+            stopped()
+        };
+        assert_eq!(own_removal(proposal, async { removed.await.unwrap() }).await, Ok(None));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn own_removal_succeeds_without_an_answer() {
+        assert_eq!(own_removal::<()>(pending(), ready(())).await, Ok(None));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn own_removal_fails_if_the_node_stays() {
+        assert_eq!(own_removal(ready(stopped()), pending()).await, stopped().map(Some));
+    }
 }
