@@ -1,9 +1,9 @@
 //! Decides which schedules run next, and what the results of all runs mean.
 //!
 //! A search begins with one run without faults. It then tries schedules until an expectation fails, shrinks that
-//! schedule, and repeats the smallest one. It goes on if the failure does not repeat, or needs no fault. The caller does
-//! what [`Search::next`] asks for, and passes the result of each run to [`Search::on_result`]. Times count from the
-//! beginning of the search.
+//! schedule, and repeats the smallest one. It goes on if the failure needs no fault, or does not repeat often enough
+//! to show its cause. The caller does what [`Search::next`] asks for, and passes the result of each run to
+//! [`Search::on_result`]. Times count from the beginning of the search.
 
 mod tasks;
 #[cfg(test)]
@@ -225,7 +225,12 @@ impl Search {
     /// Whether a failure ends the search: a fault causes it, and it has repeated.
     fn is_conclusive(&self, focus: Focus) -> bool {
         let failure = &self.results.failures[focus.failure];
-        failure.failed_repeats > 0 && !failure.schedule.0.is_empty()
+        match failure.schedule.0.len() {
+            0 => false,
+            1 => failure.failed_repeats > 0,
+            // If these fail only sometimes, fewer faults may have passed by chance.
+            _ => failure.failed_repeats > 0 && failure.failed_repeats == failure.repeats,
+        }
     }
 
     fn must_be_alone(&self, task: &Task) -> bool {
@@ -371,7 +376,7 @@ impl Search {
         self.stage = if is_hopeless { Stage::Ended(Ending::Undecided) } else { Stage::Searching };
     }
 
-    /// A failure that did not repeat earlier is replaced.
+    /// An earlier failure of the same expectation, which was not conclusive, is replaced.
     fn on_failure(&mut self, task: Task, record: RunRecord, finding: Finding) {
         let shrinker = Shrinker::new(&task.schedule, &finding);
         let failures = &mut self.results.failures;

@@ -348,6 +348,43 @@ fn failure_that_is_found_again_is_shrunk_and_repeated_anew() {
 }
 
 #[test]
+fn search_goes_on_after_several_faults_that_fail_only_sometimes() {
+    let mut repeats = 0;
+    let search = drive(planned(0, 1), |run| {
+        repeats += u32::from(run.purpose == Purpose::Repeat);
+        let is_chance = run.number == 2 || (run.purpose == Purpose::Repeat && repeats == 1);
+        run.fails_if(is_chance || run.has("hang db lhr"))
+    });
+
+    assert_eq!(search.saved[0].0.len(), 2);
+    assert_eq!(search.failure().schedule.faults(), ["hang db lhr"]);
+    assert_eq!(search.failure().failed_repeats, 2);
+}
+
+#[test]
+fn search_ends_at_one_fault_that_fails_only_sometimes() {
+    let mut repeats = 0;
+    let search = drive(planned(0, 1), |run| {
+        repeats += u32::from(run.purpose == Purpose::Repeat);
+        run.fails_if(run.has("partition lhr everyone") && repeats < 2)
+    });
+
+    assert_eq!(search.failure().schedule.faults(), ["partition lhr everyone"]);
+    assert_eq!((search.failure().failed_repeats, search.failure().repeats), (1, 2));
+    assert_eq!(search.count(Purpose::Plan), 1);
+}
+
+#[test]
+fn search_ends_at_several_faults_that_fail_every_time() {
+    let search = drive(planned(0, 1), |run| {
+        run.fails_if(run.has("partition iad everyone") && run.has("partition lhr everyone"))
+    });
+
+    assert_eq!(search.failure().schedule.0.len(), 2);
+    assert_eq!(search.count(Purpose::Plan), 1);
+}
+
+#[test]
 fn undecided_run_without_faults_ends_the_search() {
     let search = drive(planned(9, 4), |run| run.finds([undecided("lost")]));
 
