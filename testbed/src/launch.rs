@@ -1,7 +1,6 @@
 //! Launches a cluster and waits until it is ready.
 
-use std::collections::BTreeSet;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::process::Command;
@@ -11,7 +10,6 @@ use std::time::Duration;
 use skein_api_client::Client;
 use skein_api_types::{AuthorityJson, CreateJoinToken};
 use skein_model::NodeName;
-use skein_model::facts::LARGE_CLUSTER;
 use skein_model::isolation::Isolation;
 use tokio::time::Instant;
 
@@ -20,14 +18,13 @@ use crate::home::{ClusterDir, ClusterName, Home};
 use crate::node::{AcmeOptions, EdgeToml, Node, NodeToml};
 use crate::otlp::{Collector, StoreLimits};
 use crate::ports::LocalPort;
+use crate::priority::{LowPriority, likely_voters};
 use crate::process::Processes;
 use crate::spec::{NodeSpec, SpecError};
 use crate::starter::{Progress, StartedProcess, Starter, config_path, write_toml};
 use crate::testbed::{Parts, Testbed};
 use crate::{egress, kept};
 
-/// The most nodes that become voters of the cluster store. They start before the other nodes.
-const VOTERS: usize = 5;
 /// The number of nodes that start at the same time on a host with few cores.
 const MIN_CONCURRENT_STARTS: usize = 32;
 /// The domain below which every app is available. Browsers and curl resolve all names below it to this host.
@@ -138,7 +135,7 @@ impl Testbed {
             exe: options.exe.clone(),
             upgrade_from: options.upgrade_from.clone(),
             prepare: options.prepare,
-            low_priority: nodes_with_low_priority(&options.nodes),
+            low_priority: LowPriority::among(&options.nodes),
             progress: progress.clone(),
         });
         let (token, client) = match options.resume.as_ref().filter(|_| dir.is_kept()) {
@@ -232,25 +229,6 @@ async fn resume(
         nodes.iter().filter_map(|node| results.remove(&node.spec.name)).collect::<Result<_, _>>()?;
     let client = client(&bound.first().ok_or(SpecError::Count(0))?.api);
     Ok((token, client))
-}
-
-/// The cluster store's leader serves all other nodes. With the same share of a busy host as each of a hundred nodes, it
-/// would fall behind, and their retries would keep the host busy.
-fn nodes_with_low_priority(nodes: &[NodeSpec]) -> BTreeSet<NodeName> {
-    if nodes.len() <= LARGE_CLUSTER {
-        return BTreeSet::new();
-    }
-    let voters = likely_voters(nodes);
-    nodes.iter().map(|spec| &spec.name).filter(|name| !voters.contains(name)).cloned().collect()
-}
-
-/// The cluster store takes its voters from the regions in turn, and keeps those that have joined first.
-fn likely_voters(nodes: &[NodeSpec]) -> BTreeSet<&NodeName> {
-    let mut ranked = Vec::from_iter(nodes.iter().enumerate());
-    ranked.sort_by_cached_key(|(index, spec)| {
-        nodes[..*index].iter().filter(|earlier| earlier.region == spec.region).count()
-    });
-    ranked.into_iter().take(VOTERS).map(|(_, spec)| &spec.name).collect()
 }
 
 async fn check_ports(ports: [Option<u16>; 2]) -> Result<(), TestbedError> {

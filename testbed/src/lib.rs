@@ -17,6 +17,7 @@ mod leftover;
 mod node;
 mod otlp;
 mod ports;
+mod priority;
 mod process;
 mod send;
 mod spec;

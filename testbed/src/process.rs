@@ -124,15 +124,14 @@ impl Process {
         self.process_state.clone()
     }
 
-    /// Lets the process and its children have about a tenth of the usual share of a busy host.
-    pub(crate) fn lower_priority(&self) -> io::Result<()> {
-        const STEPS: i32 = 10;
+    /// Lowers the priority of the process and its children, as `nice -n steps` would.
+    pub(crate) fn lower_priority(&self, steps: i32) -> io::Result<()> {
         let own = rustix::process::getpriority_process(None)?;
         let group = rustix::process::Pid::from_raw(self.pid.as_raw()).ok_or(io::ErrorKind::InvalidInput)?;
         // As with a signal, the lock keeps the id from being used again.
         with(&self.table, |table| {
             if table.live.contains_key(&self.pid) {
-                rustix::process::setpriority_pgrp(Some(group), own + STEPS)?;
+                rustix::process::setpriority_pgrp(Some(group), own + steps)?;
             }
             Ok(())
         })

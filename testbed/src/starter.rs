@@ -1,6 +1,5 @@
 //! Starts the process of a node, and waits until it has reported its addresses.
 
-use std::collections::BTreeSet;
 use std::fs::OpenOptions;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
@@ -9,12 +8,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use skein_api_types::RunningNodeJson;
-use skein_model::NodeName;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::error::TestbedError;
 use crate::node::{Node, NodeToml, ProcessState};
+use crate::priority::LowPriority;
 use crate::process::Processes;
 use crate::spec::NodeSpec;
 use crate::task::blocking;
@@ -81,8 +80,7 @@ pub(crate) struct Starter {
     pub(crate) exe: PathBuf,
     pub(crate) upgrade_from: Option<PathBuf>,
     pub(crate) prepare: fn(&mut Command),
-    /// The nodes that give way to the others on a busy host.
-    pub(crate) low_priority: BTreeSet<NodeName>,
+    pub(crate) low_priority: LowPriority,
     pub(crate) progress: Progress,
 }
 
@@ -140,8 +138,8 @@ impl Starter {
         (self.prepare)(&mut command);
         let process = self.processes.spawn(&mut command);
         let process = process.map_err(TestbedError::io(format!("run {}", program.display())))?;
-        if self.low_priority.contains(&node.spec.name)
-            && let Err(error) = process.lower_priority()
+        if let Some(steps) = self.low_priority.steps_of(&node.spec.name)
+            && let Err(error) = process.lower_priority(steps)
         {
             tracing::warn!(%error, node = %node.spec.name, "the node keeps the priority of the cluster store's voters");
         }
