@@ -375,6 +375,22 @@ fn deploys_do_not_interleave_and_outlive_their_client() {
 }
 
 #[test]
+fn release_waits_for_a_node_that_is_alive_but_answers_slowly() {
+    require!(root);
+    let cluster = Cluster::up(&["--regions", "iad,lhr", "--no-demo", "--isolation", "netns"]);
+    let app = server(App::of(Arc::new(cluster), "distant"));
+    // Each answer about the Machine has its environment, and so takes about 5 s.
+    let version = "x".repeat(60_000);
+    app.skein(&["chaos", "inject", "--one-way", "rate", "lhr", "iad", "100kbit"]).expect_success();
+
+    let mut command = app.command(&["deploy", "--regions", "lhr", "-e", &format!("VERSION={version}")]);
+    run(&mut command, COMMAND_TIMEOUT * 2).expect_success();
+
+    app.skein(&["chaos", "heal"]).expect_success();
+    assert_eq!(versions(&app, 1), [version].into());
+}
+
+#[test]
 fn machines_of_one_region_are_spread_over_its_nodes() {
     let cluster = Cluster::up(&["--regions", "iad,iad,iad"]);
     let nodes: BTreeSet<_> =

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use serde::de::IgnoredAny;
+use serde::de::{DeserializeOwned, IgnoredAny};
 use skein_api_types::LogLineJson;
 use skein_api_types::machines::{StopMachine, UpdateMachine};
 use skein_clock as clock;
@@ -14,14 +14,19 @@ use skein_model::machine::{GoDuration, MachineJson};
 use skein_model::wire::{ApiAnswer, ApiCall};
 use skein_model::{MachineId, TokenId};
 use skein_releases::fleet::Order;
+use tokio::time::sleep;
 
 use super::config::take_config;
 use super::last_known::last_known_machine;
 use crate::caller::Call;
 use crate::error::{ControlError, SilenceError};
-use crate::forward::{Peer, WRITE_TIMEOUT, path_in, write_timeout};
+use crate::forward::{Peer, READ_TIMEOUT, WRITE_TIMEOUT, path_in, write_timeout};
 use crate::images::ImageRequest;
 use crate::volumes::mounts::check_on_node;
+
+/// How long a release waits for a read while the node is alive. A busy or distant node would answer no repetition of a
+/// shorter call either.
+const SLOW_READ_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A Machine of another node, for one caller.
 pub struct RemoteMachine {
@@ -120,15 +125,27 @@ impl RemoteMachine {
         self.peer.control.propose(Command::Defer { deferred }).await
     }
 
+    /// Waits for a node that is slow, but not for one that is dead.
+    async fn read<T: DeserializeOwned>(&self, target: String) -> Result<T, ControlError> {
+        let dead = async {
+            sleep(READ_TIMEOUT).await;
+            self.peer.until_dead().await;
+        };
+        tokio::select! {
+            answer = self.peer.send(&self.call, "GET", target, SLOW_READ_TIMEOUT) => answer,
+            () = dead => Err(SilenceError::Dead(self.peer.label()).into()),
+        }
+    }
+
     pub(super) async fn get(&self) -> Result<MachineJson, ControlError> {
-        self.peer.get(&self.call, self.path("")).await
+        self.read(self.path("")).await
     }
 
     pub(super) async fn logs(&self, after: u64) -> Result<Vec<(u64, String)>, ControlError> {
         let facts = self.peer.control.facts();
         let node = &facts.node(self.peer.node).ok_or(ControlError::NotFound("node"))?.name;
         let target = format!("/skein/v1/logs?app={}&machine={}&after={node}:{after}", self.app.name, self.id);
-        let lines: Vec<LogLineJson> = self.peer.get(&self.call, target).await?;
+        let lines: Vec<LogLineJson> = self.read(target).await?;
         Ok(lines.into_iter().map(|line| (line.number, line.message)).collect())
     }
 
