@@ -295,6 +295,20 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn lower_priority_reaches_only_that_process() {
+        use rustix::process::getpriority_process;
+        const LOWEST: i32 = 19;
+        let priority_of =
+            |process: &Process| getpriority_process(rustix::process::Pid::from_raw(process.pid.as_raw()));
+        let own = getpriority_process(None).unwrap();
+        let processes = Processes::new().unwrap();
+        let [lowered, other] = [(); 2].map(|()| processes.spawn(&mut shell("read line")).unwrap());
+        lowered.lower_priority(3).unwrap();
+        assert_eq!(priority_of(&lowered), Ok(LOWEST.min(own + 3)));
+        assert_eq!(priority_of(&other), Ok(own));
+    }
+
+    #[tokio::test]
     async fn dropped_process_is_killed() {
         let processes = Processes::new().unwrap();
         let process = processes.spawn(&mut shell("trap '' TERM; while :; do read line; done")).unwrap();
