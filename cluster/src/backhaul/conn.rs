@@ -29,6 +29,8 @@ const FIRST_PROBES: u64 = 4;
 /// This end probes an idle peer at least once in this number of idle intervals, even if the peer
 /// sends packets itself.
 const MAX_IDLE_INTERVALS: u32 = 4;
+/// On a connection on demand, the pause after an unanswered probe doubles this many times.
+const MAX_DOUBLINGS: usize = 2;
 /// How long after its last use a peer counts as in use.
 const IN_USE_PERIOD: Duration = Duration::from_secs(2);
 
@@ -130,8 +132,11 @@ impl Probes {
         let Some(last) = self.last else { return Some(now) };
         let recently_used = status.detector.used_ago(now).is_some_and(|ago| ago < IN_USE_PERIOD);
         let is_measuring = self.measures_when_unused && self.next_number < FIRST_PROBES;
-        if recently_used || !self.sent.is_empty() || is_measuring {
+        if recently_used || is_measuring {
             return Some(last + busy);
+        }
+        if let Some(pause) = self.pause_while_unanswered(busy, status.detector.is_waiting()) {
+            return Some(last + pause);
         }
         // The peer acknowledges the answer to its probe, which proves that it is alive, so usually only
         // one end of an idle connection probes. This end still probes now and then, because only an
@@ -146,6 +151,20 @@ impl Probes {
         let silent_since =
             if status.detector.is_waiting() { now - status.detector.silent_for(now) } else { last_heard };
         Some(due.min(silent_since.max(last) + busy))
+    }
+
+    /// The pause before a probe follows the unanswered ones, if one has to. `is_waiting` is false if the peer has been
+    /// heard since the last one.
+    ///
+    /// Where answers take longer than `busy`, some probe is always unanswered. The many connections of a large cluster
+    /// would then be probed without end, and on a busy host that alone would keep the answers late.
+    fn pause_while_unanswered(&self, busy: Duration, is_waiting: bool) -> Option<Duration> {
+        let repeats = self.sent.len().checked_sub(1)?;
+        if self.is_on_demand() {
+            is_waiting.then(|| busy * (1 << repeats.min(MAX_DOUBLINGS)))
+        } else {
+            Some(busy)
+        }
     }
 
     pub(super) fn send(&mut self, conn: &Conn, status: &Arc<PeerStatus>, now: Instant) {

@@ -148,6 +148,36 @@ async fn unused_link_is_measured_once_the_cluster_is_small() {
 }
 
 #[tokio::test]
+async fn probes_of_an_unused_link_end_although_its_answers_are_slow() {
+    let mut cluster = Cluster::new();
+    let [a, b] = [1, 2].map(|node| {
+        let identity = cluster.identity(node);
+        cluster.start(identity, |config| {
+            config.probe_busy = Duration::from_millis(20);
+            config.probe_idle = DEADLINE * 2;
+        })
+    });
+    let delay = LinkRule { delay_us: 100_000, ..LinkRule::default() };
+    for (node, peer) in [(&a, 2), (&b, 1)] {
+        node.links.set_distances(rule_for(peer, delay));
+        node.backhaul.connect_on_demand(true);
+        node.backhaul.set_peers(&cluster.peers);
+    }
+    a.echo(2, "takes several probe intervals").await.unwrap();
+
+    let mut last = (0, clock::now());
+    let quiet_time = || {
+        let sent = a.backhaul.traffic(number(2)).unwrap().sent_packets;
+        if sent != last.0 {
+            last = (sent, clock::now());
+        }
+        clock::now() - last.1
+    };
+    eventually(quiet_time, |time| *time > Duration::from_secs(1)).await;
+    assert!(a.report(2).connected && !a.report(2).suspect);
+}
+
+#[tokio::test]
 async fn dead_peer_on_demand_loses_its_connection_and_is_not_suspect_after_its_return() {
     let mut cluster = Cluster::new();
     let [a, b] = [1, 2].map(|node| {
