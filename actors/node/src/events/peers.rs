@@ -7,14 +7,17 @@ use std::time::Duration;
 use skein_clock as clock;
 use skein_cluster::{Backhaul, ClusterViewReader};
 use skein_events::{Event, EventKind, SpanRef};
+use skein_model::facts::LARGE_CLUSTER;
 use skein_model::suspicion::Proximity as _;
 use skein_model::suspicion::SILENCE;
 use skein_model::{NodeName, NodeNumber};
 
 /// How often the return of a peer is looked for. The backhaul does not announce it.
 const RETURN_INTERVAL: Duration = Duration::from_millis(250);
-/// The time in which a node that has started hears of its live peers, in microseconds.
+/// The time in which a node hears of a live peer that is new to it, in microseconds.
 const ACQUAINTANCE_US: u64 = 5_000_000;
+/// The same in a large cluster, where heartbeats come through other nodes.
+const LARGE_ACQUAINTANCE_US: u64 = 30_000_000;
 
 #[derive(Debug, Clone)]
 struct Peer {
@@ -26,9 +29,8 @@ struct Peer {
 #[derive(Debug)]
 struct Absences {
     own: NodeName,
-    started_us: u64,
-    /// The peers that have answered since the start.
-    met: BTreeSet<NodeName>,
+    /// When each peer became known; `None` once it has answered.
+    new_since_us: BTreeMap<NodeName, Option<u64>>,
     open: BTreeMap<NodeName, Absence>,
 }
 
@@ -40,7 +42,13 @@ struct Absence {
 }
 
 impl Absences {
+    fn new(own: NodeName) -> Self {
+        Self { own, new_since_us: BTreeMap::new(), open: BTreeMap::new() }
+    }
+
     fn observe(&mut self, peers: &[Peer], now_us: u64) -> Vec<Event> {
+        let acquaintance_us =
+            if peers.len() < LARGE_CLUSTER { ACQUAINTANCE_US } else { LARGE_ACQUAINTANCE_US };
         let own = &self.own;
         let event = |kind, peer: &NodeName, text: String| {
             Event::new(skein_events::new_id(), kind, text, now_us).about(peer.clone())
@@ -50,15 +58,16 @@ impl Absences {
         };
         let mut events = Vec::new();
         for Peer { name, is_suspect, is_alive } in peers {
+            let new_since_us = self.new_since_us.entry(name.clone()).or_insert(Some(now_us));
             if *is_alive && !is_suspect {
-                self.met.insert(name.clone());
+                *new_since_us = None;
                 events.extend(self.open.remove(name).map(|absence| {
                     let seconds = now_us.saturating_sub(absence.since_us) as f64 / 1e6;
                     end(absence, name, format!("{name} is back for {own} after {seconds:.1} s"))
                 }));
                 continue;
             }
-            if !self.met.contains(name) && now_us < self.started_us + ACQUAINTANCE_US {
+            if new_since_us.is_some_and(|since_us| now_us < since_us + acquaintance_us) {
                 continue;
             }
             let news = match is_alive {
@@ -82,14 +91,15 @@ impl Absences {
                 Some(_) => {}
             }
         }
-        let exists = |name: &NodeName| peers.iter().any(|peer| peer.name == *name);
-        let removed = self.open.extract_if(.., |name, _| !exists(name));
-        events.extend(
-            removed
-                .map(|(name, absence)| end(absence, &name, format!("{name} is no longer a peer of {own}"))),
-        );
-        if self.met.len() > peers.len() {
-            self.met.retain(exists);
+        if self.new_since_us.len() > peers.len() {
+            let names: BTreeSet<&NodeName> = peers.iter().map(|peer| &peer.name).collect();
+            self.new_since_us.retain(|name, _| names.contains(name));
+            let removed = self.open.extract_if(.., |name, _| !names.contains(name));
+            events.extend(
+                removed.map(|(name, absence)| {
+                    end(absence, &name, format!("{name} is no longer a peer of {own}"))
+                }),
+            );
         }
         events
     }
@@ -98,12 +108,7 @@ impl Absences {
 pub(super) async fn watch(name: &NodeName, own: NodeNumber, reader: &ClusterViewReader, backhaul: &Backhaul) {
     let proximity = backhaul.proximity();
     let mut versions = reader.watch();
-    let mut absences = Absences {
-        own: name.clone(),
-        started_us: skein_events::now_us(),
-        met: BTreeSet::new(),
-        open: BTreeMap::new(),
-    };
+    let mut absences = Absences::new(name.clone());
     loop {
         versions.borrow_and_update();
         let cluster_view = reader.load();
@@ -142,7 +147,7 @@ mod tests {
     use super::*;
 
     fn absences() -> Absences {
-        Absences { own: "nrt-1".parse().unwrap(), started_us: 0, met: BTreeSet::new(), open: BTreeMap::new() }
+        Absences::new("nrt-1".parse().unwrap())
     }
 
     fn iad(is_suspect: bool, is_alive: bool) -> [Peer; 1] {
@@ -185,8 +190,25 @@ mod tests {
     #[test]
     fn peer_that_was_never_heard_is_absent_only_after_a_while_and_until_its_removal() {
         let mut absences = absences();
-        assert_eq!(absences.observe(&iad(false, false), 1), []);
+        assert_eq!(absences.observe(&iad(false, false), 0), []);
         assert_eq!(absences.observe(&iad(false, false), ACQUAINTANCE_US)[0].kind, EventKind::NodeDead);
         assert_eq!(absences.observe(&[], ACQUAINTANCE_US + 1)[0].kind, EventKind::NodeAbsence);
+    }
+
+    #[test]
+    fn peer_that_joins_later_is_not_dead_before_its_first_heartbeats() {
+        for (count, acquaintance_us) in [(2, ACQUAINTANCE_US), (100, LARGE_ACQUAINTANCE_US)] {
+            let peer =
+                |n| Peer { name: format!("lhr-{n}").parse().unwrap(), is_suspect: false, is_alive: true };
+            let mut peers: Vec<Peer> = (1..count).map(peer).collect();
+            let mut absences = absences();
+            assert_eq!(absences.observe(&peers, 0), []);
+
+            let joined_us = 600_000_000;
+            peers.extend(iad(false, false));
+            assert_eq!(absences.observe(&peers, joined_us), []);
+            assert_eq!(absences.observe(&peers, joined_us + acquaintance_us - 1), []);
+            assert_eq!(absences.observe(&peers, joined_us + acquaintance_us)[0].kind, EventKind::NodeDead);
+        }
     }
 }
