@@ -3,7 +3,8 @@
 //! openraft gives each append one heartbeat interval, whatever its size, and then repeats it. The append therefore runs
 //! in a task, and a repetition waits for that task instead of sending the same bytes again.
 //!
-//! openraft also sends all its heartbeats to learners. In a large cluster, most of those that repeat the last one are left out.
+//! openraft also sends all its heartbeats to learners. In a large cluster, most of those that repeat the last one are left out,
+//! and so are those that repeat one in flight.
 //! While entries keep coming, such a learner gets them in batches, because each append costs it a write to its disk.
 
 use std::time::Duration;
@@ -20,7 +21,7 @@ type Answer = Result<AppendEntriesResponse<Id>, CallError>;
 
 /// How long a learner of a large cluster gets no heartbeat while there is nothing new. One that has restarted may need it
 /// to learn what is committed.
-const LEARNER_PAUSE: Duration = Duration::from_millis(3_500);
+pub(super) const LEARNER_PAUSE: Duration = Duration::from_millis(3_500);
 /// The time between two such batches. It is shorter than the time that openraft waits for an append.
 const BATCH_PAUSE: Duration = Duration::from_millis(250);
 
@@ -43,6 +44,8 @@ struct InFlight {
     start: (Vote<Id>, Option<LogId<Id>>),
     /// The last entry that was sent. A repetition may have more.
     last: Option<LogId<Id>>,
+    /// The committed entry that the last append has named.
+    committed: Option<LogId<Id>>,
     tasks: JoinSet<Answer>,
 }
 
@@ -70,11 +73,15 @@ impl Appends {
         let last = request.entries.last().map(|entry| entry.log_id);
         let in_flight = if last.is_some() { &mut self.entries } else { &mut self.heartbeats };
         if in_flight.start != start || in_flight.tasks.is_empty() {
-            *in_flight = InFlight { start, last, tasks: JoinSet::new() };
+            *in_flight = InFlight { start, last, committed: None, tasks: JoinSet::new() };
         }
-        // Each heartbeat is sent, because the one before may be lost. The first new answer counts.
-        while last.is_none() && in_flight.tasks.try_join_next().is_some() {}
-        if last.is_none() || in_flight.tasks.is_empty() {
+        // Each heartbeat is sent, because the one before may be lost. The first new answer counts. A learner of a large
+        // cluster gets no repetitions, which would only add to the load that makes it slow.
+        let is_repetition = in_flight.committed == request.leader_commit && link.is_quiet_learner();
+        let is_new_heartbeat = last.is_none() && !is_repetition;
+        while is_new_heartbeat && in_flight.tasks.try_join_next().is_some() {}
+        if is_new_heartbeat || in_flight.tasks.is_empty() {
+            in_flight.committed = request.leader_commit;
             in_flight.tasks.spawn(paced_append(link.clone(), request));
         }
         let joined = in_flight.tasks.join_next().await.and_then(Result::ok);

@@ -14,6 +14,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use ulid::Ulid;
 
+use super::appends::LEARNER_PAUSE;
 use super::message::{Request, Response};
 use super::transfer::transfer_time;
 use super::types::{Id, Types};
@@ -185,7 +186,8 @@ impl Link {
         // A heartbeat does not wait for the one before, which may be lost.
         let mut unanswered = JoinSet::new();
         loop {
-            tokio::time::sleep(self.links.heartbeat).await;
+            let pause = if self.is_quiet_learner() { LEARNER_PAUSE } else { self.links.heartbeat };
+            tokio::time::sleep(pause).await;
             while unanswered.try_join_next().is_some() {}
             let empty =
                 AppendEntriesRequest { vote, prev_log_id: None, entries: Vec::new(), leader_commit: None };

@@ -35,6 +35,8 @@ struct TestNetwork {
     cut: Mutex<BTreeSet<(NodeNumber, NodeNumber)>>,
     /// The one-way delay of a message.
     one_way: Mutex<Duration>,
+    /// The further time that each node takes to read a message.
+    slow: Mutex<BTreeMap<NodeNumber, Duration>>,
     /// The rate of each message in bytes per second; `None` for no limit.
     rate: Mutex<Option<u32>>,
     /// The number of snapshot parts that were sent to each node.
@@ -84,7 +86,8 @@ impl RaftTransport for TestTransport {
                 }
                 // The pauses simulate the delay of the link.
                 let one_way = *network.one_way.lock().unwrap();
-                tokio::time::sleep(one_way).await;
+                let slow = network.slow.lock().unwrap().get(&to).copied().unwrap_or_default();
+                tokio::time::sleep(one_way + slow).await;
                 let receiver = network.cluster_store_at(from, to);
                 let answer = match &receiver {
                     Some(cluster_store) => cluster_store.handle(from, message).await,

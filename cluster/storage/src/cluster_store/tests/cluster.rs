@@ -365,13 +365,22 @@ async fn learner_of_a_large_cluster_gets_few_heartbeats_and_all_changes() {
     cluster_stores[0].propose(app(1, "late")).await.unwrap();
     until_facts(&cluster.node(learner.0), has_app("late")).await;
 
+    // Each message takes ten heartbeat intervals.
+    cluster.network.slow.lock().unwrap().insert(learner, Duration::from_millis(1_500));
+    let before = appends(learner);
+    cluster_stores[0].propose(app(3, "slow")).await.unwrap();
+    until_facts(&cluster.node(learner.0), has_app("slow")).await;
+    let sent = appends(learner) - before;
+    assert!(sent < 10, "a slow learner has got {sent} appends for one change");
+    cluster.network.slow.lock().unwrap().clear();
+
     let mut flood = tokio::task::JoinSet::new();
     for n in 0..50 {
         let writer = cluster.node(learner.0);
         flood.spawn(async move { writer.propose(app(10 + n, &format!("flood-{n}"))).await.unwrap() });
     }
     flood.join_all().await;
-    assert_eq!(cluster.node(learner.0).state().apps().count(), 51);
+    assert_eq!(cluster.node(learner.0).state().apps().count(), 52);
 
     cluster.stop(learner.0).await;
     let (_, last_entry) = cluster.node(voter.0).propose(app(2, "missed")).await.unwrap();
