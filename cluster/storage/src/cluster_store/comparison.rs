@@ -50,6 +50,13 @@ pub(super) struct Comparison {
     pub(super) bound: Duration,
 }
 
+/// A confirmation that counts once its entries have arrived. While changes keep coming, a busy node may always be a few
+/// seconds behind, and would otherwise never be confirmed.
+struct Awaited {
+    next_index: u64,
+    current_at: Instant,
+}
+
 fn release() -> String {
     format!("{}/{NEWEST_LEVEL}", env!("CARGO_PKG_VERSION"))
 }
@@ -242,10 +249,12 @@ impl Comparison {
     async fn keep_current(&self) -> Infallible {
         let mut metrics = self.raft.metrics();
         let mut failures = 0;
+        let mut awaited = Vec::new();
         loop {
+            self.record_reached(&mut awaited);
             let view = self.view();
-            let is_current =
-                self.confirm_as_leader(&view, &self.applied()) || self.confirm(&view, failures).await;
+            let is_current = self.confirm_as_leader(&view, &self.applied())
+                || self.confirm(&view, failures, &mut awaited).await;
             failures = if is_current { 0 } else { failures + 1 };
             if is_current {
                 progress::succeeded();
@@ -265,9 +274,18 @@ impl Comparison {
         }
     }
 
+    /// Records the confirmations whose entries have arrived, and forgets those that are too old to matter.
+    fn record_reached(&self, awaited: &mut Vec<Awaited>) {
+        let next_index = self.applied().last().next_index();
+        for reached in awaited.extract_if(.., |awaited| awaited.next_index <= next_index) {
+            self.record_current(reached.current_at);
+        }
+        awaited.retain(|awaited| clock::now().saturating_duration_since(awaited.current_at) < self.bound);
+    }
+
     /// Asks another node how new its facts are, and waits until this node has the same entries. After a failure, every
     /// second attempt goes to another node than the leader: only the link to the leader may be cut.
-    async fn confirm(&self, view: &RaftView, failures: usize) -> bool {
+    async fn confirm(&self, view: &RaftView, failures: usize, awaited: &mut Vec<Awaited>) -> bool {
         let others = view.voters.union(&view.learners).copied();
         let others: Vec<Id> =
             others.filter(|node| *node != view.me && self.links.to(*node).is_reachable()).collect();
@@ -296,15 +314,17 @@ impl Comparison {
         }
         let mut applied = self.log.applied.clone();
         let reached = applied.wait_for(|applied| applied.last().next_index() >= report.applied.next_index());
+        let current_at = report.current_ago.and_then(|ago| asked_at.checked_sub(ago));
         if !timeout(patience, reached).await.is_ok_and(|reached| reached.is_ok()) {
+            let next_index = report.applied.next_index();
+            awaited.extend(current_at.map(|current_at| Awaited { next_index, current_at }));
             return false;
         }
         if report.leads && report.release == release() {
             self.compare_digests(node, &report);
         }
-        let Some(ago) = report.current_ago else { return false };
-        asked_at.checked_sub(ago).into_iter().for_each(|at| self.record_current(at));
-        ago < patience
+        current_at.into_iter().for_each(|at| self.record_current(at));
+        report.current_ago.is_some_and(|ago| ago < patience)
     }
 
     fn compare_digests(&self, leader: Id, report: &Report) {

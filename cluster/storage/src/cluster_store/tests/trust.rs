@@ -64,6 +64,30 @@ async fn node_without_a_link_to_the_leader_is_current_until_it_misses_an_entry()
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn node_that_is_always_a_little_behind_is_confirmed() {
+    let (cluster, nodes) = start(4, NEWEST_LEVEL).await;
+    let leader = cluster.node(nodes[0]);
+    let number = leader.status().learners[0];
+    let learner = cluster.node(number.0);
+    // A single attempt waits for a fifth of the bound.
+    cluster.network.slow.lock().unwrap().insert(number, BOUND / 4);
+    let keep_writing = async {
+        let mut pace = tokio::time::interval(Duration::from_millis(50));
+        for n in 0.. {
+            pace.tick().await;
+            leader.propose(app(10 + n, &format!("app-{n}"))).await.unwrap();
+        }
+    };
+
+    let later = Some(clock::now() + BOUND);
+    let is_confirmed = || learner.0.comparison.freshness.borrow().current_at > later;
+    tokio::select! {
+        () = keep_writing => panic!("the writes have ended"),
+        _ = until_outdated(&learner, |outdated| outdated.is_none() && is_confirmed()) => {}
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn restarted_node_does_not_trust_its_stored_facts() {
     let (cluster, _) = start(2, NEWEST_LEVEL).await;
     cluster.stop(1).await;
