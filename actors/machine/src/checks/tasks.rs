@@ -50,14 +50,20 @@ pub(crate) async fn wait_until_listening<F: Future<Output = Vec<SocketAddr>>>(
     let mut pause = PAUSE;
     let mut has_reported = false;
     let mut next_socket_check = Instant::now() + LONG_PAUSE;
+    let mut listing = None;
     let mut wrong_since = None;
     for port in ports {
         let Some(address) = upstream.destination(port) else { continue };
         while !matches!(while_running(&mut suspended, prober.probe(&upstream, address)).await, Some(Ok(_))) {
             let now = Instant::now();
-            if !has_reported && now >= next_socket_check {
+            // The listing reads all processes of the host, which can take seconds. The probes go on meanwhile.
+            if !has_reported
+                && now >= next_socket_check
+                && let Ok(listen_addresses) =
+                    tokio::time::timeout(PAUSE, listing.get_or_insert_with(|| Box::pin(sockets()))).await
+            {
+                listing = None;
                 next_socket_check = now + LONG_PAUSE;
-                let listen_addresses = sockets().await;
                 let since = *wrong_since.get_or_insert(now);
                 if listen_addresses.is_empty() {
                     wrong_since = None;
@@ -236,6 +242,26 @@ mod tests {
             },
         ));
         (address, tasks, reports)
+    }
+
+    #[tokio::test]
+    async fn a_slow_listing_of_sockets_does_not_delay_the_probes() {
+        let address = skein_testing::unused_address();
+        let (is_listing, mut listing) = watch::channel(false);
+        let sockets = || {
+            is_listing.send_replace(true);
+            std::future::pending()
+        };
+        let (_suspend, suspended) = watch::channel(false);
+        let (addresses, within) = (loopback_addresses(address), Duration::from_secs(30));
+        let waiting = wait_until_listening(vec![8080], within, sockets, addresses, suspended, Result::unwrap);
+        let listening = async {
+            listing.wait_for(|is_listing| *is_listing).await.unwrap();
+            TcpListener::bind(address).await.unwrap()
+        };
+
+        let both = tokio::time::timeout(within, async { tokio::join!(waiting, listening) }).await;
+        both.expect("the port is found while the sockets are still being listed");
     }
 
     #[tokio::test(start_paused = true)]
