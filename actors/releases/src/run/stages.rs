@@ -1,6 +1,5 @@
 //! Goes through a plan, and makes a new one whenever a node fails on the way.
 
-use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,9 +15,9 @@ use crate::machine::{ObservedMachine, Role};
 use crate::plan::{Plan, Planner, Step};
 use crate::target::by_counts;
 
-/// The steps of a stage that are under way at once: as many as there are nodes, within this range. Each node has to learn
-/// of each step, which is cheaper for many steps together.
-const CONCURRENT_STEPS: RangeInclusive<usize> = 16..=64;
+/// The steps of a stage that are under way at once. Each node has to learn of each step, so with many more the nodes of a
+/// large testbed fall behind.
+const CONCURRENT_STEPS: usize = 16;
 const REPLAN_PAUSE: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -137,12 +136,11 @@ impl<F: Fleet> Run<F> {
 
     /// Lets all steps that have begun end, so that none changes a Machine after a failure is reported.
     async fn perform_stage(&self, pass: &Arc<Pass>, stage: &[Step]) -> Result<(), RolloutError> {
-        let max_steps = pass.inventory.nodes.len().clamp(*CONCURRENT_STEPS.start(), *CONCURRENT_STEPS.end());
         let mut waiting = stage.iter();
         let mut running = JoinSet::new();
         let mut result = Ok(());
         loop {
-            while result.is_ok() && running.len() < max_steps {
+            while result.is_ok() && running.len() < CONCURRENT_STEPS {
                 let Some(step) = waiting.next() else { break };
                 let drain = self.is_covered(pass, step, stage).then(|| self.drain());
                 let work = Box::pin(self.clone().step(Arc::clone(pass), step.clone(), drain));
