@@ -11,7 +11,7 @@ pub struct GossipCounters {
     pub sent_bytes: u64,
     /// Valid messages received from peers.
     pub received: u64,
-    /// Messages dropped because the queue was full.
+    /// Messages dropped because the queue was full, or because a node of a large cluster was behind.
     pub dropped: u64,
     /// Messages that could not be decoded or were too long.
     pub bad_messages: u64,

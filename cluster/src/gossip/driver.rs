@@ -152,7 +152,9 @@ impl Driver<'_> {
             // A peer that was disconnected for longer gets the complete state of a node.
             marked_for_deletion_grace_period: config.dead_grace,
             catchup_callback: None,
-            extra_liveness_predicate: None,
+            // This only keeps the states out of the watcher of live nodes, which would get a copy of all of them after each
+            // change. The watcher still reports that something has changed.
+            extra_liveness_predicate: Some(Box::new(|_| false)),
         }
     }
 
@@ -200,8 +202,7 @@ impl Driver<'_> {
                 at = ticks.tick() => {
                     // Write this node's entries again, because chitchat lets a message from a peer change them.
                     shared.with_own(|own| own.changed = true);
-                    self.begin_round(chitchat, at);
-                    sync_due = true;
+                    sync_due |= self.begin_round(chitchat, at);
                     continue;
                 }
             }
@@ -355,24 +356,31 @@ impl Driver<'_> {
         self.shared.with_own(|own| own.seeds.len()) + 1
     }
 
-    /// Begins the exchanges of the tick `at` that chitchat does not begin itself.
-    fn begin_round(&mut self, chitchat: &ChitchatHandle, at: Instant) {
+    /// Begins the exchanges of the tick `at` that chitchat does not begin itself. Returns `false` for a tick between two
+    /// rounds of a large cluster.
+    fn begin_round(&mut self, chitchat: &ChitchatHandle, at: Instant) -> bool {
         if !self.shared.with_own(|own| own.is_large) {
             self.contact_silent_seeds(chitchat, push::SEEDS_PER_ROUND);
-        } else if at >= self.next_round {
-            self.next_round = at + self.slowed(push::ROUND_INTERVAL);
-            let mut silent = self.silent_seeds();
-            silent.retain(|seed| !self.view.is_new(*seed));
-            // A seed that was never heard of may have been down for long.
-            let mut peers = self.candidates();
-            for peer in &mut peers {
-                peer.is_dead |= silent.contains(&peer.number);
-            }
-
-            for peer in push::peers_for_round(&peers, self.own(), silent, &mut self.rng) {
-                self.exchange(chitchat, peer);
-            }
+            return true;
         }
+        if at < self.next_round {
+            return false;
+        }
+
+        // From the time at which it was due, or a little more than one tick would become two.
+        self.next_round = at.max(self.next_round + self.slowed(push::ROUND_INTERVAL));
+        let mut silent = self.silent_seeds();
+        silent.retain(|seed| !self.view.is_new(*seed));
+        // A seed that was never heard of may have been down for long.
+        let mut peers = self.candidates();
+        for peer in &mut peers {
+            peer.is_dead |= silent.contains(&peer.number);
+        }
+
+        for peer in push::peers_for_round(&peers, self.own(), silent, &mut self.rng) {
+            self.exchange(chitchat, peer);
+        }
+        true
     }
 
     /// A new node of a large cluster announces itself. Otherwise all nodes would connect to it.

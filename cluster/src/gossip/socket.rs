@@ -22,6 +22,9 @@ use super::node::GossipNode;
 
 /// The port of all synthetic addresses. No socket listens on it.
 const PORT: u16 = 1;
+/// A node of a large cluster joins no further exchange while so many later messages wait. Each exchange lists all nodes, so
+/// a node that has fallen behind would otherwise spend its time on old ones.
+pub(super) const MAX_BACKLOG: usize = 8;
 
 /// Returns the synthetic address of a node: the 32 bits of its number as an IPv4 address.
 pub(super) fn address(number: NodeNumber) -> SocketAddr {
@@ -109,11 +112,16 @@ impl Socket for GossipSocket {
         Ok(())
     }
 
-    /// Cancel safe, since chitchat calls it in a `select!`: it only awaits the channel.
+    /// Cancel safe, since chitchat calls it in a `select!`: it awaits nothing after it has taken a message.
     async fn recv(&mut self) -> anyhow::Result<(SocketAddr, ChitchatMessage)> {
         // chitchat asks for the next message after it has processed the previous one.
         if std::mem::take(&mut self.state_changed) {
             self.shared.wake.notify_one();
+        }
+        let is_large = self.shared.with_own(|own| own.is_large);
+        if is_large && !self.waiting.is_empty() {
+            // Requests must not wait until chitchat has worked off all messages.
+            tokio::task::yield_now().await;
         }
         while let Some((peer, bytes)) = self.waiting.recv().await {
             let Some(message) = decode(&bytes) else {
@@ -121,10 +129,15 @@ impl Socket for GossipSocket {
                 tracing::debug!(peer = peer.0, "a datagram is not a valid gossip message");
                 continue;
             };
-            count(&self.shared.counters.received);
             self.shared.with_heard(|heard| heard.insert(peer, Instant::now()));
+            if is_large && self.waiting.len() >= MAX_BACKLOG && matches!(message, ChitchatMessage::Syn { .. })
+            {
+                count(&self.shared.counters.dropped);
+                continue;
+            }
+            count(&self.shared.counters.received);
             let is_alive = self.shared.members.borrow().get(&peer).is_some_and(|member| member.alive);
-            // In a large cluster, heartbeats alone are usually read at the next tick.
+            // In a large cluster, heartbeats alone are usually read at the next round.
             let needs_heartbeats = self.shared.with_own(|own| own.has_new_nodes || !own.is_large);
             self.state_changed = !is_alive || needs_heartbeats || has_changes(&message);
             return Ok((address(peer), message));

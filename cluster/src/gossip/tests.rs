@@ -197,6 +197,42 @@ async fn node_of_a_large_cluster_pushes_a_flood_of_own_changes_in_batches() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn one_node_more_than_a_hundred_does_not_halve_the_rounds() {
+    let sent_among = async |nodes: u32| {
+        let net = Net::new();
+        let gossip = net.start(GossipConfig { tick: push::ROUND_INTERVAL, ..config(1, 1) });
+        gossip.set_large(true);
+        gossip.set_seeds((1..=nodes).map(NodeNumber).collect());
+        assert_holds(&gossip, Duration::from_secs(200), "no seed answers", |members| members.len() <= 1)
+            .await;
+        gossip.counters().sent
+    };
+
+    let (hundred, more) = (sent_among(100).await, sent_among(101).await);
+
+    assert!(hundred >= 200 && more * 10 > hundred * 8, "{hundred} messages, and {more} with one more node");
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_a_node_of_a_large_cluster_skips_the_exchanges_of_its_backlog() {
+    const EXCHANGES: u64 = 50;
+    for (is_large, answered) in [(false, EXCHANGES), (true, socket::MAX_BACKLOG as u64)] {
+        let net = Net::new();
+        let gossip = net.start(GossipConfig { tick: NO_TICK, ..config(1, 1) });
+        gossip.set_large(is_large);
+        let syn = chitchat::ChitchatMessage::Syn { cluster_id: Ulid(7).to_string(), digest: <_>::default() };
+
+        for _ in 0..EXCHANGES {
+            gossip.queue_message(NodeNumber(2), syn.serialize_to_vec().into());
+        }
+        assert_holds(&gossip, TICK, "the node works off its queue", |_| true).await;
+
+        let GossipCounters { sent, dropped, .. } = gossip.counters();
+        assert_eq!((sent, dropped), (answered, EXCHANGES - answered));
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn simultaneous_changes_are_pushed_together() {
     let net = Net::new();
     let nodes = net.cluster(2, NO_TICK);
