@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use skein_clock as clock;
+use skein_cluster::gossip::push::check_interval;
 use skein_cluster::gossip::{Gossip, Membership as _};
 use skein_cluster::metrics::Durations;
 use skein_descriptors::DescriptorUse;
@@ -131,7 +132,7 @@ async fn judge(
         // In a large cluster, each judgement is costly, changes are frequent, and gossip takes seconds to report a silence.
         let is_large = facts.is_large_cluster();
         tokio::select! {
-            () = clock::next_tick(if is_steady || is_large { clock::IDLE_TICK } else { CHECK_INTERVAL }) => {}
+            () = clock::next_tick(if is_steady || is_large { check_interval(known.len()) } else { CHECK_INTERVAL }) => {}
             Ok(()) = states.changed(), if !is_large => {}
             Ok(()) = members.changed(), if !is_large => {}
             Ok(()) = leaving.changed() => {}

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use skein_clock::IDLE_TICK;
 use skein_model::{NodeNumber, Random, RegionCode};
 
 /// A node that can receive a push.
@@ -45,6 +46,12 @@ const ROUNDS_PER_STRANGER: usize = 8;
 /// at a fixed interval a node's work would grow with the cluster.
 pub fn slowdown(nodes: usize) -> f64 {
     1.0 + nodes.saturating_sub(100) as f64 / 50.0
+}
+
+/// The time between two checks that look at each node of a cluster of so many nodes, while nothing asks for one.
+pub fn check_interval(nodes: usize) -> Duration {
+    // Whole ticks, so that the checks share their wake-up with the others.
+    IDLE_TICK * slowdown(nodes) as u32
 }
 
 struct Neighbours {
@@ -272,6 +279,10 @@ mod tests {
     #[test]
     fn rounds_become_longer_only_above_a_hundred_nodes() {
         assert_eq!([26, 100, 150, 200].map(slowdown), [1.0, 1.0, 2.0, 3.0]);
+        assert_eq!(
+            [3, 100, 149, 200].map(|nodes| check_interval(nodes).as_millis()),
+            [1_000, 1_000, 1_000, 3_000]
+        );
     }
 
     #[test]

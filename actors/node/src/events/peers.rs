@@ -5,11 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use skein_clock as clock;
+use skein_cluster::gossip::push::check_interval;
 use skein_cluster::{Backhaul, ClusterViewReader};
 use skein_events::{Event, EventKind, SpanRef};
 use skein_model::facts::LARGE_CLUSTER;
 use skein_model::suspicion::Proximity as _;
-use skein_model::suspicion::SILENCE;
 use skein_model::{NodeName, NodeNumber};
 
 /// How often the return of a peer is looked for. The backhaul does not announce it.
@@ -121,22 +121,25 @@ pub(super) async fn watch(name: &NodeName, own: NodeNumber, reader: &ClusterView
             })
             .collect();
         absences.observe(&peers, skein_events::now_us()).into_iter().for_each(skein_events::emit);
+        // In a large cluster the view changes all the time, and on a busy host some answer is always overdue. Looking at all
+        // peers each time would add to that load, so the events come later there.
+        if cluster_view.cluster_store.is_large_cluster() {
+            drop(cluster_view);
+            clock::next_tick(check_interval(peers.len() + 1)).await;
+            continue;
+        }
+
         let next_suspicion = others().filter_map(|(number, _)| proximity.suspect_in(*number)).min();
-        // A large cluster saves the wake-up for that while no answer is overdue, at the price of a later event.
-        let is_large = cluster_view.cluster_store.is_large_cluster();
-        let is_quiet = is_large && next_suspicion.is_some_and(|wait| wait > SILENCE);
         // The return of a dead peer changes the cluster view.
         let is_anyone_suspect = peers.iter().any(|peer| peer.is_suspect && peer.is_alive);
         drop(cluster_view);
         tokio::select! {
-            // The cluster view of a large cluster changes all the time, so the timers take the place of this.
-            changed = versions.changed(), if !is_large || next_suspicion.is_none() => {
+            changed = versions.changed() => {
                 if changed.is_err() {
                     return std::future::pending().await;
                 }
             }
-            () = tokio::time::sleep(next_suspicion.unwrap_or_default()), if next_suspicion.is_some() && !is_quiet => {}
-            () = clock::next_tick(clock::IDLE_TICK), if is_quiet => {}
+            () = tokio::time::sleep(next_suspicion.unwrap_or_default()), if next_suspicion.is_some() => {}
             () = clock::next_tick(RETURN_INTERVAL), if is_anyone_suspect => {}
         }
     }
