@@ -30,6 +30,8 @@ const MAX_LAG: u64 = 100;
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The pause before a failed change is retried, and the longest interval between two checks.
 const PAUSE: Duration = Duration::from_millis(250);
+/// The shortest interval between two checks on a learner of a large cluster.
+const LEARNER_INTERVAL: Duration = Duration::from_secs(3);
 /// The pause after learners were added to a large cluster, for each of its learners. At each change of the members, openraft
 /// gives up all appends that are under way, so constant changes would keep new learners from catching up.
 const PAUSE_PER_LEARNER: Duration = Duration::from_millis(5);
@@ -220,6 +222,10 @@ impl MembershipTask {
                 continue;
             }
             drop(turn);
+            // A learner takes no steps, and in a large cluster each look at the members is costly.
+            if state.is_large_cluster() && !view.leads && !view.voters.contains(&view.me) {
+                clock::next_tick(LEARNER_INTERVAL).await;
+            }
             // Reachability and the leaving nodes change without a notification, so the leader also runs this at a fixed interval.
             let pause = tokio::time::sleep(PAUSE);
             let idle = step.is_none();
