@@ -111,6 +111,10 @@ impl Images {
 
     async fn make_copies(&self) -> Result<(), ImageError> {
         let facts = self.facts();
+        if facts.images().next().is_none() {
+            return Ok(());
+        }
+
         let own = self.0.config.node;
         let live = facts
             .nodes()
