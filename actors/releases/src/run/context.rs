@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use skein_api_types::releases::Target;
 use skein_events::{EventKind, SpanRef};
-use skein_model::facts::Release;
+use skein_model::facts::{LARGE_CLUSTER, Release};
 use skein_model::machine::MachineJson;
 use skein_model::{AppId, MachineId, NodeName, ProcessGroup};
 use tokio::time::{Instant, sleep};
@@ -16,10 +16,13 @@ use crate::fleet::{Fleet, FleetError, Order, Reply};
 use crate::health::DEFAULT_WAIT;
 use crate::history::Sources;
 use crate::machine::ObservedMachine;
+use crate::placement::KnownNode;
 use crate::record::AppReport;
 
 /// How long a call is repeated while a live node can't answer it.
 const RETRY_TIME: Duration = Duration::from_secs(30);
+/// The same in a large cluster.
+const LARGE_RETRY_TIME: Duration = Duration::from_secs(180);
 const RETRY_PAUSE: Duration = Duration::from_millis(300);
 /// The lines of a failed Machine's log in a report.
 pub(super) const LAST_LINES: usize = 100;
@@ -113,11 +116,30 @@ impl<F: Fleet> Run<F> {
     }
 
     pub(crate) async fn machine(&self, id: MachineId, node: &NodeName) -> Result<MachineJson, FleetError> {
-        retry(|| self.fleet.machine(id, node)).await
+        self.retry_on(node, || self.fleet.machine(id, node)).await
     }
 
     pub(crate) async fn order(&self, id: MachineId, node: &NodeName, order: Order) -> Result<(), FleetError> {
-        retry(|| self.fleet.order(id, node, order)).await
+        self.retry_on(node, || self.fleet.order(id, node, order)).await
+    }
+
+    /// Like [`retry`], for a call to one node.
+    pub(super) async fn retry_on<T, R: Reply<T>>(
+        &self,
+        node: &NodeName,
+        call: impl Fn() -> R + Sync,
+    ) -> Result<T, FleetError> {
+        let began = Instant::now();
+        loop {
+            let error = match retry(&call).await {
+                Err(error @ FleetError::Unavailable(_)) => error,
+                result => return result,
+            };
+            let nodes = self.fleet.nodes().await;
+            if !nodes.is_ok_and(|nodes| is_worth_waiting_for(node, &nodes, began.elapsed())) {
+                return Err(error);
+            }
+        }
     }
 
     pub(super) fn memory<T>(&self, with: impl FnOnce(&mut Memory) -> T) -> T {
@@ -206,6 +228,14 @@ impl<F: Fleet> Run<F> {
     }
 }
 
+/// Whether a node that has not answered for [`RETRY_TIME`] gets more time. On the busy host of a large testbed some node is
+/// likely to be that slow, and it must not undo the work on all others.
+fn is_worth_waiting_for(node: &NodeName, nodes: &[KnownNode], waited: Duration) -> bool {
+    nodes.len() > LARGE_CLUSTER
+        && waited < LARGE_RETRY_TIME
+        && nodes.iter().any(|known| known.name == *node && known.is_alive)
+}
+
 /// For calls that do no harm when they are repeated.
 pub(crate) async fn retry<T, R: Reply<T>>(call: impl Fn() -> R) -> Result<T, FleetError> {
     let deadline = Instant::now() + RETRY_TIME;
@@ -215,5 +245,23 @@ pub(crate) async fn retry<T, R: Reply<T>>(call: impl Fn() -> R) -> Result<T, Fle
             result => return result,
         }
         sleep(RETRY_PAUSE).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_live_node_of_a_large_cluster_gets_more_time_and_not_for_ever() {
+        let node = |number| KnownNode::new(format!("iad-{number}").parse().unwrap(), "iad");
+        let mut nodes = Vec::from_iter((0..=LARGE_CLUSTER).map(node));
+        let slow = nodes[0].name.clone();
+
+        assert!(is_worth_waiting_for(&slow, &nodes, RETRY_TIME));
+        assert!(!is_worth_waiting_for(&slow, &nodes, LARGE_RETRY_TIME));
+        assert!(!is_worth_waiting_for(&slow, &nodes[..LARGE_CLUSTER], RETRY_TIME));
+        nodes[0].is_alive = false;
+        assert!(!is_worth_waiting_for(&slow, &nodes, RETRY_TIME));
     }
 }

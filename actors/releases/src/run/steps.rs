@@ -52,7 +52,8 @@ impl<F: Fleet> Run<F> {
                 wanted.volumes.get(&name).ok_or_else(|| RolloutError::NodeAway(wanted.node.clone()))?.clone();
             if retry(|| self.fleet.volumes()).await?.iter().all(|known| known.id != volume) {
                 let call = || self.fleet.create_volume(&volume, &wanted.node, mount);
-                let created = if self.is_unrecorded { call().await } else { retry(call).await };
+                let created =
+                    if self.is_unrecorded { call().await } else { self.retry_on(&wanted.node, call).await };
                 volume = created.map_err(RolloutError::of_step(format!(
                     "create a volume {name} for {}",
                     mount.destination
@@ -137,7 +138,7 @@ impl<F: Fleet> Run<F> {
         launch: &Launch,
     ) -> Result<MachineJson, FleetError> {
         let call = || self.fleet.create(id, node, launch.clone());
-        if self.is_unrecorded { call().await } else { retry(call).await }
+        if self.is_unrecorded { call().await } else { self.retry_on(node, call).await }
     }
 
     /// Gives a Machine its configuration. Returns `false` if that is deferred.
@@ -163,7 +164,7 @@ impl<F: Fleet> Run<F> {
         let call = || self.fleet.update(*id, node, launch.clone());
         let updated = self
             .showing_pull(*id, node, async {
-                if self.is_unrecorded { call().await } else { retry(call).await }
+                if self.is_unrecorded { call().await } else { self.retry_on(node, call).await }
             })
             .await;
         let is_done =
