@@ -10,6 +10,7 @@ use anyhow::anyhow;
 use clap::{Args, Subcommand};
 use serde_json::json;
 use skein_chaos::{ActiveJson, Fault, FaultCalls as _, InjectJson};
+use skein_testbed::RESTART_TIMEOUT;
 
 use super::ctx::Ctx;
 use super::out::{self, Table};
@@ -143,7 +144,7 @@ pub(crate) async fn run(
         ChaosCommand::Explore(args) => return Ok(run::explore::run(args, ctx, interpreter).await),
         ChaosCommand::Inject(args) => {
             let inject = args.into_request()?;
-            let active = ctx.client()?.inject(&inject).await?;
+            let active = ctx.client()?.with_extra_time(RESTART_TIMEOUT).inject(&inject).await?;
             if let Some(warning) = &active.warning {
                 out::note(&format!("warning: this may have no effect: {warning}"));
             }
@@ -158,7 +159,7 @@ pub(crate) async fn run(
         }
         ChaosCommand::List => list(ctx).await?,
         ChaosCommand::Heal { id } => {
-            let client = ctx.client()?;
+            let client = ctx.client()?.with_extra_time(RESTART_TIMEOUT);
             let healed = if id == "all" { client.heal_all().await? } else { vec![client.heal(&id).await?] };
             if ctx.json {
                 return out::json(&healed).map(|()| ExitCode::SUCCESS);
