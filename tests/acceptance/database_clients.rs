@@ -21,7 +21,7 @@ pub(crate) fn check(client: &str, database: &str, database_config: &str) {
     let mut installed = node_project("tests/acceptance/dependencies", &directory);
     if client.contains("python") {
         installed = installed
-            .and(python_packages(&["pg8000==1.31.5", "redis==8.2.1"], &directory.join("venv")).map(drop));
+            .and(python_packages(&["pg8000==1.31.8", "redis==8.2.1"], &directory.join("venv")).map(drop));
     }
     if let Err(reason) = installed {
         return skipped("clients of databases", &reason);

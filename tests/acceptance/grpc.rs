@@ -28,7 +28,7 @@ h2_backend = true
 #[test]
 fn grpc_calls_and_streams_work_through_two_nodes() {
     let cluster = Cluster::up(&["--regions", "iad,lhr", "--no-demo"]);
-    let python = match install::python_packages(&["grpcio==1.85.1"], &cluster.environment.path().join("venv"))
+    let python = match install::python_packages(&["grpcio==1.86.1"], &cluster.environment.path().join("venv"))
     {
         Ok(python) => python,
         Err(reason) => return skipped("gRPC", &reason),

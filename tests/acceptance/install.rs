@@ -43,11 +43,30 @@ pub(crate) fn notebook(environment: &Path) -> Result<PathBuf, String> {
     Ok(directory)
 }
 
-/// Installs packages from PyPI in a new virtual environment and returns the path of its Python.
+/// Installs packages from PyPI in a new virtual environment with the version of `.python-version`, and returns the path of
+/// its Python.
 pub(crate) fn python_packages(packages: &[&str], to: &Path) -> Result<PathBuf, String> {
-    // Machines run as the user `nobody`, who may be unable to read a Python in a home directory.
-    let system = Some(PathBuf::from("/usr/bin/python3")).filter(|python| python.exists());
-    let python = system.or_else(|| program("python3")).ok_or("python3 is not installed")?;
+    let name = format!("python{}", include_str!("../../.python-version").trim());
+    let python = program(&name).ok_or(format!("{name} is not installed"))?;
+    // Machines run as the user `nobody`, who may be unable to follow the links of a version manager in a home directory.
+    let script = "import os, sys; print(os.path.realpath(sys.executable))";
+    let result = run(Command::new(python).args(["-c", script]), INSTALL_TIMEOUT);
+    if !result.status.success() {
+        return Err(format!("{name}: {}", result.stderr));
+    }
+    create_venv(Path::new(result.stdout.trim()), packages, to)
+}
+
+/// Like [`python_packages`], with the Python of the distribution.
+pub(crate) fn system_python_packages(packages: &[&str], to: &Path) -> Result<PathBuf, String> {
+    let python = Path::new("/usr/bin/python3");
+    if !python.exists() {
+        return Err(format!("{} is not installed", python.display()));
+    }
+    create_venv(python, packages, to)
+}
+
+fn create_venv(python: &Path, packages: &[&str], to: &Path) -> Result<PathBuf, String> {
     let result = run(Command::new(python).args(["-m", "venv"]).arg(to), INSTALL_TIMEOUT);
     if !result.status.success() {
         return Err(format!("python3 -m venv: {}{}", result.stdout, result.stderr));
@@ -70,9 +89,10 @@ pub(crate) fn python_program(name: &str, to: &Path) -> PathBuf {
     copy
 }
 
-/// Installs a package from PyPI in a new virtual environment and returns the directory of its module.
+/// Installs a package from PyPI in a new virtual environment and returns the directory of its module. This is for
+/// packages that only carry a program, whose wheels may be missing for the latest Python.
 pub(crate) fn python_package(package: &str, module: &str, to: &Path) -> Result<PathBuf, String> {
-    python_packages(&[package], to)?;
+    system_python_packages(&[package], to)?;
     let versions = fs::read_dir(to.join("lib")).unwrap();
     let found = versions.map(|entry| entry.unwrap().path().join("site-packages").join(module));
     found

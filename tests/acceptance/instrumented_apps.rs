@@ -12,7 +12,7 @@ use crate::support::process::run;
 use crate::support::{Cluster, Request, TIMEOUT, eventually, skipped};
 
 const PYTHON_PACKAGES: &[&str] =
-    &["flask==3.1.*", "opentelemetry-distro[otlp]==0.66b1", "opentelemetry-instrumentation-flask==0.66b1"];
+    &["flask==3.1.3", "opentelemetry-distro[otlp]==0.67b2", "opentelemetry-instrumentation-flask==0.67b2"];
 
 fn deploy(cluster: &Cluster, directory: &Path, app: &str, variables: &str, args: &[&str]) {
     let config = format!(

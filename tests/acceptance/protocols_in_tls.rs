@@ -84,7 +84,7 @@ fn mqtt_clients_connect_with_alpn_and_exchange_a_message() {
     };
     let cluster = Cluster::up(&["--regions", "iad,lhr", "--no-demo"]);
     let directory = cluster.environment.path();
-    let python = match install::python_packages(&["paho-mqtt==2.1.0"], &directory.join("venv")) {
+    let python = match install::python_packages(&["paho-mqtt==2.2.0"], &directory.join("venv")) {
         Ok(python) => python,
         Err(reason) => return skipped("MQTT", &reason),
     };

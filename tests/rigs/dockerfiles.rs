@@ -6,7 +6,7 @@ use std::process::Command;
 
 use serde_json::json;
 
-use crate::install::python_packages;
+use crate::install::system_python_packages;
 use crate::support::cluster::COMMAND_TIMEOUT;
 use crate::support::images::{Layer, Layout, fly_toml};
 use crate::support::process::{program, run};
@@ -74,7 +74,7 @@ fn add_base(laptop: &Host, name: &str, layer: Layer, variables: &[&str]) {
 
 /// Makes `python:3-slim`, whose `pip` can install these packages.
 pub(crate) fn add_python(laptop: &Host, packages: &[&str]) {
-    let venv = python_packages(&["pip"], &laptop.path("/root/venv")).unwrap();
+    let venv = system_python_packages(&["pip"], &laptop.path("/root/venv")).unwrap();
     let mut download = Command::new(&venv);
     download.args(["-m", "pip", "download", "-q", "pip"]).args(packages).arg("-d");
     run(download.arg(laptop.path("/root/wheels")), COMMAND_TIMEOUT).expect_success();

@@ -1,4 +1,4 @@
-//! Images of this host's programs that behave like `postgres:17`, `redis:7` and `node:22` of Docker Hub.
+//! Images of this host's programs that behave like `postgres:17`, `redis:7` and `node:26` of Docker Hub.
 //!
 //! They have the users, directories, variables and steps at the start that `docker-library/postgres` and
 //! `redis/docker-library-redis` describe. Both databases begin as root, take over their data, and then change their user.
@@ -79,5 +79,5 @@ pub(crate) fn add_node(layout: &mut Layout) {
     let node = program("node").unwrap().canonicalize().unwrap();
     let layer = Layer::new().installed(&[&node]).symlink("usr/local/bin/node", node.to_str().unwrap());
     let process = json!({"Cmd": ["node"], "Env": [format!("PATH={PATH}")]});
-    layout.add("22", process, &[&Layer::busybox().bytes(), &layer.bytes()]);
+    layout.add("26", process, &[&Layer::busybox().bytes(), &layer.bytes()]);
 }
