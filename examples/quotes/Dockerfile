@@ -1,4 +1,4 @@
-FROM golang:1.23-bookworm AS builder
+FROM golang:1.27-bookworm AS builder
 WORKDIR /usr/src/app
 COPY go.mod ./
 COPY . .

@@ -1,3 +1,3 @@
 module quotes
 
-go 1.23
+go 1.27
