@@ -36,7 +36,7 @@ pub(crate) fn decode(bytes: &[u8]) -> anyhow::Result<String> {
         [0xfe, 0xff, ..] => u16::from_be_bytes,
         _ => return Ok(std::str::from_utf8(bytes.strip_prefix(b"\xef\xbb\xbf").unwrap_or(bytes))?.to_owned()),
     };
-    let units: Vec<u16> = bytes[2..].chunks_exact(2).map(|pair| decode_unit([pair[0], pair[1]])).collect();
+    let units: Vec<u16> = bytes[2..].as_chunks().0.iter().copied().map(decode_unit).collect();
     Ok(String::from_utf16(&units)?)
 }
 

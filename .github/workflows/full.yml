@@ -19,7 +19,7 @@ jobs:
     timeout-minutes: 360
     # The tests need Debian's packages, and root with the right to create namespaces.
     container:
-      image: rust:1.95.0-bookworm
+      image: rust:1.100.1-bookworm
       options: --privileged --init
     steps:
       - uses: actions/checkout@v5

@@ -82,9 +82,33 @@ macro_rules! method {
     };
 }
 
-method!(/** `GET`, and `HEAD`. */ get, "GET");
-method!(/** `POST`. */ post, "POST");
-method!(/** `PUT`. */ put, "PUT");
-method!(/** `PATCH`. */ patch, "PATCH");
-method!(/** `DELETE`. */ delete, "DELETE");
-method!(/** Every method. */ any, "ANY");
+method!(
+    /** `GET`, and `HEAD`. */
+    get,
+    "GET"
+);
+method!(
+    /** `POST`. */
+    post,
+    "POST"
+);
+method!(
+    /** `PUT`. */
+    put,
+    "PUT"
+);
+method!(
+    /** `PATCH`. */
+    patch,
+    "PATCH"
+);
+method!(
+    /** `DELETE`. */
+    delete,
+    "DELETE"
+);
+method!(
+    /** Every method. */
+    any,
+    "ANY"
+);

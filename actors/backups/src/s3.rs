@@ -124,7 +124,7 @@ impl Http {
     /// The library repeats requests unless the kind is unknown.
     fn failed(&self, error: skein_http::ClientError) -> HttpError {
         let counted =
-            self.tolerated.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1));
+            self.tolerated.try_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1));
         HttpError::new(if counted.is_ok() { HttpErrorKind::Request } else { HttpErrorKind::Unknown }, error)
     }
 

@@ -75,7 +75,7 @@ impl Action {
     pub fn values_seen(&self) -> Vec<RangeInclusive<Value>> {
         match self {
             Self::Read { value: Some(value), .. } | Self::Find { value, found: true } => {
-                vec![*value..=*value]
+                vec![RangeInclusive::new(*value, *value)]
             }
             Self::List { ranges, .. } => ranges.iter().map(|[first, last]| *first..=*last).collect(),
             Self::Write { .. } | Self::Read { value: None, .. } | Self::Find { found: false, .. } => {

@@ -79,7 +79,7 @@ pub async fn traced<T, E: Display>(event: Event, work: impl Future<Output = Resu
 pub fn next_number() -> u64 {
     static LAST: AtomicU64 = AtomicU64::new(0);
     let now = now_us();
-    let before = LAST.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |last| Some(now.max(last + 1)));
+    let before = LAST.try_update(Ordering::SeqCst, Ordering::SeqCst, |last| Some(now.max(last + 1)));
     now.max(before.unwrap_or(0) + 1)
 }
 

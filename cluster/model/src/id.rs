@@ -90,7 +90,9 @@ fn is_label(value: &str, max: usize) -> bool {
 
 text_id!(
     /// An app's name, unique in the cluster. It is a DNS label (`<app>.internal`).
-    AppName, "app name", "use 1 to 63 lower-case letters, digits and inner dashes",
+    AppName,
+    "app name",
+    "use 1 to 63 lower-case letters, digits and inner dashes",
     |v| is_label(v, 63)
 );
 /// `AppName` has the order, equality and hash of its text, so maps can be searched with `&str`.
@@ -102,7 +104,8 @@ impl std::borrow::Borrow<str> for AppName {
 text_id!(
     /// A host name at which clients reach an app, or a wildcard: `*.` and a host name, which matches exactly
     /// one more label.
-    HostName, "host name",
+    HostName,
+    "host name",
     "use two or more labels of lower-case letters, digits and inner dashes, 253 characters at most; the first may be *",
     |v| {
         let name = v.strip_prefix("*.").unwrap_or(v);
@@ -131,19 +134,25 @@ text_id!(OrgSlug, "organization", "use 1 to 63 lower-case letters, digits and in
 ));
 text_id!(
     /// The name of a network inside an organization.
-    NetworkName, "network name", "use 1 to 63 letters, digits and dashes, beginning with a letter",
+    NetworkName,
+    "network name",
+    "use 1 to 63 letters, digits and dashes, beginning with a letter",
     |v| v.len() <= 63
         && v.starts_with(|c: char| c.is_ascii_alphabetic())
         && v.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-')
 );
 text_id!(
     /// A node's name, unique in the cluster, for example `iad-1`.
-    NodeName, "node name", "use 1 to 63 lower-case letters, digits and inner dashes",
+    NodeName,
+    "node name",
+    "use 1 to 63 lower-case letters, digits and inner dashes",
     |v| is_label(v, 63)
 );
 text_id!(
     /// A process group of an app, for example `app` or `worker`.
-    ProcessGroup, "process group", "use 1 to 63 letters, digits, dashes and underscores",
+    ProcessGroup,
+    "process group",
+    "use 1 to 63 letters, digits, dashes and underscores",
     |v| !v.is_empty()
         && v.len() <= 63
         && v.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-' || b == b'_')
@@ -151,13 +160,17 @@ text_id!(
 
 text_id!(
     /// A WireGuard peer's name, unique in its organization. It is a DNS label (`<name>._peer.internal`).
-    PeerName, "peer name", "use 1 to 63 lower-case letters, digits and inner dashes",
+    PeerName,
+    "peer name",
+    "use 1 to 63 lower-case letters, digits and inner dashes",
     |v| is_label(v, 63)
 );
 
 text_id!(
     /// The name of a secret, which is also the name of its environment variable.
-    SecretName, "secret", "use 1 to 255 letters, digits and underscores, not beginning with a digit",
+    SecretName,
+    "secret",
+    "use 1 to 255 letters, digits and underscores, not beginning with a digit",
     |v| (1..=255).contains(&v.len())
         && !v.starts_with(|c: char| c.is_ascii_digit())
         && v.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_')
@@ -167,14 +180,18 @@ text_id!(VolumeName, "volume name", "use 1 to 30 letters, digits and underscores
     && v.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_'));
 text_id!(
     /// The id of a volume, for example `vol_01hmx5q9`. It is used as a directory name.
-    VolumeId, "volume id", "it begins with vol_, and 8 to 40 lower-case letters and digits follow",
+    VolumeId,
+    "volume id",
+    "it begins with vol_, and 8 to 40 lower-case letters and digits follow",
     |v| v.strip_prefix("vol_").is_some_and(is_directory_name)
 );
 
 text_id!(
     /// The id of a volume snapshot, for example `vs_01macyhjtkm2ptxgx90qxmmjht3`. It is used as a directory
     /// name, and ends with the number of the node that stores the snapshot.
-    SnapshotId, "snapshot id", "it begins with vs_, and 27 or more lower-case letters and digits follow",
+    SnapshotId,
+    "snapshot id",
+    "it begins with vs_, and 27 or more lower-case letters and digits follow",
     |v| v.strip_prefix("vs_").is_some_and(|rest| {
         is_directory_name(rest) && rest.get(ulid::ULID_LEN..).is_some_and(|node| node.parse::<u32>().is_ok())
     })
@@ -310,11 +327,15 @@ macro_rules! number_id {
 number_id!(
     /// A node's number. The cluster store assigns numbers from 1 and never reuses them. The number is part of the
     /// addresses in the private network (6PN), and the node's id in Raft.
-    NodeNumber, "node number", u32
+    NodeNumber,
+    "node number",
+    u32
 );
 number_id!(
     /// A network's id. The cluster store assigns ids from 1 and never reuses them.
-    NetworkId, "network id", u32
+    NetworkId,
+    "network id",
+    u32
 );
 
 macro_rules! ulid_id {
@@ -367,17 +388,20 @@ macro_rules! ulid_id {
 }
 ulid_id!(
     /// An app's id. The app's name is only used to look up the id.
-    AppId, "app id"
+    AppId,
+    "app id"
 );
 ulid_id!(OrgId, "organization id");
 ulid_id!(
     /// An API token's public id, not the secret.
-    TokenId, "token id"
+    TokenId,
+    "token id"
 );
 ulid_id!(PolicyId, "network policy id");
 ulid_id!(
     /// One version of a Machine's configuration (`instance_id` in the API).
-    VersionId, "version id"
+    VersionId,
+    "version id"
 );
 
 /// A request's id, as in `Fly-Request-Id`: a ULID, `-` and the edge's region.
@@ -491,7 +515,7 @@ impl FromStr for ConfigHash {
         if digits.len() != 32 || digits.iter().any(u8::is_ascii_uppercase) {
             return Err(invalid());
         }
-        for (byte, pair) in bytes.iter_mut().zip(digits.chunks_exact(2)) {
+        for (byte, pair) in bytes.iter_mut().zip(digits.as_chunks::<2>().0) {
             let text = std::str::from_utf8(pair).map_err(|_| invalid())?;
             if text.starts_with('+') {
                 return Err(invalid());

@@ -116,7 +116,7 @@ impl Slots {
     pub fn try_acquire(self: &Arc<Self>, hard: Option<u32>) -> Option<Permit> {
         let hard = hard.unwrap_or(u32::MAX);
         self.counts
-            .fetch_update(Ordering::AcqRel, Ordering::Relaxed, |counts| {
+            .try_update(Ordering::AcqRel, Ordering::Relaxed, |counts| {
                 ((counts as u32) < hard).then(|| counts.wrapping_add(TAKEN))
             })
             .ok()

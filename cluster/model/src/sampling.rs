@@ -57,7 +57,7 @@ impl RateLimit {
     pub fn take(&self, per_second: u32, now_ms: u64) -> bool {
         let second = (now_ms / 1000) & 0x7fff_ffff;
         let limit = u64::from(per_second);
-        let slot = self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |window| {
+        let slot = self.0.try_update(Ordering::Relaxed, Ordering::Relaxed, |window| {
             let (taken, spreads) = match (second.wrapping_sub(window >> 33), window & 0xffff_ffff) {
                 (0, taken) => (taken, window & SPREADS),
                 (1, taken) if taken == limit => (0, SPREADS),

@@ -134,10 +134,10 @@ pub type Verdict<'a> = (&'a Arc<MachineView>, Result<Candidate<'a>, PassedOver>)
 
 /// The verdicts on all Machines of an app. Up to three are stored inline, without a heap allocation: most
 /// apps have few Machines.
-pub type Verdicts<'a> = SmallVec<[Verdict<'a>; 3]>;
+pub type Verdicts<'a> = SmallVec<Verdict<'a>, 3>;
 
 /// The candidates that remain while [`pick`] narrows the choice.
-type Remaining<'c, 'a> = SmallVec<[&'c Candidate<'a>; 8]>;
+type Remaining<'c, 'a> = SmallVec<&'c Candidate<'a>, 8>;
 
 /// Evaluates every Machine of an app for a request on `port`.
 pub fn verdicts<'a>(

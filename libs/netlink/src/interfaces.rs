@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use netlink_packet_core::{NLM_F_ACK, NetlinkPayload};
 use netlink_packet_route::address::{
-    AddressAttribute, AddressFlags, AddressHeaderFlags, AddressMessage, CacheInfo,
+    AddressAttribute, AddressCacheInfo, AddressFlags, AddressHeaderFlags, AddressMessage,
 };
 use netlink_packet_route::link::{LinkAttribute, LinkFlags, LinkMessage};
 use netlink_packet_route::route::{
@@ -59,7 +59,7 @@ impl Netlink {
         address.header.index = index;
         address.attributes = vec![AddressAttribute::Local(ip), AddressAttribute::Address(ip)];
         // Duplicate address detection would only cost time.
-        address.attributes.extend(ip.is_ipv6().then_some(AddressAttribute::Flags(AddressFlags::Nodad)));
+        address.attributes.extend(ip.is_ipv6().then_some(AddressAttribute::Flags(AddressFlags::NoDad)));
         self.ask(RouteNetlinkMessage::NewAddress(address), CREATE).map(drop)
     }
 
@@ -70,12 +70,12 @@ impl Netlink {
         address.header.family = family(ip);
         address.header.prefix_len = prefix_bits;
         address.header.index = index;
-        let mut lifetime = CacheInfo::default();
+        let mut lifetime = AddressCacheInfo::default();
         lifetime.ifa_valid = seconds;
         address.attributes = vec![
             AddressAttribute::Local(ip),
             AddressAttribute::Address(ip),
-            AddressAttribute::Flags(AddressFlags::Nodad | AddressFlags::Noprefixroute),
+            AddressAttribute::Flags(AddressFlags::NoDad | AddressFlags::NoPrefixRoute),
             AddressAttribute::CacheInfo(lifetime),
         ];
         self.ask(RouteNetlinkMessage::NewAddress(address), REPLACE).map(drop)
@@ -84,15 +84,12 @@ impl Netlink {
     /// Makes this host accept all addresses of a network, as `ip route replace local NETWORK dev lo` does.
     pub fn add_local_route(&self, network: IpAddr, prefix_bits: u8) -> io::Result<()> {
         let mut route = RouteMessage::default();
-        route.header = RouteHeader {
-            address_family: family(network),
-            destination_prefix_length: prefix_bits,
-            table: libc::RT_TABLE_LOCAL,
-            protocol: RouteProtocol::Static,
-            scope: RouteScope::Host,
-            kind: RouteType::Local,
-            ..RouteHeader::default()
-        };
+        route.header.address_family = family(network);
+        route.header.destination_prefix_length = prefix_bits;
+        route.header.table = libc::RT_TABLE_LOCAL;
+        route.header.protocol = RouteProtocol::Static;
+        route.header.scope = RouteScope::Host;
+        route.header.kind = RouteType::Local;
         // Loopback is the first interface of every namespace.
         route.attributes = vec![RouteAttribute::Destination(network.into()), RouteAttribute::Oif(1)];
         self.ask(RouteNetlinkMessage::NewRoute(route), REPLACE).map(drop)
@@ -101,14 +98,11 @@ impl Netlink {
     /// Adds a default route through an interface, without a gateway. Its connections come from `source`.
     pub fn add_default_route(&self, index: u32, source: IpAddr) -> io::Result<()> {
         let mut route = RouteMessage::default();
-        route.header = RouteHeader {
-            address_family: family(source),
-            table: RouteHeader::RT_TABLE_MAIN,
-            protocol: RouteProtocol::Boot,
-            scope: if source.is_ipv4() { RouteScope::Link } else { RouteScope::Universe },
-            kind: RouteType::Unicast,
-            ..RouteHeader::default()
-        };
+        route.header.address_family = family(source);
+        route.header.table = RouteHeader::RT_TABLE_MAIN;
+        route.header.protocol = RouteProtocol::Boot;
+        route.header.scope = if source.is_ipv4() { RouteScope::Link } else { RouteScope::Universe };
+        route.header.kind = RouteType::Unicast;
         route.attributes = vec![RouteAttribute::Oif(index), RouteAttribute::PrefSource(source.into())];
         self.ask(RouteNetlinkMessage::NewRoute(route), CREATE).map(drop)
     }
@@ -178,7 +172,7 @@ fn host_address(message: &AddressMessage) -> Option<HostAddress> {
     })?;
     // For IPv6, the bit of `Secondary` means temporary.
     use AddressHeaderFlags as Flags;
-    let passing = Flags::Secondary | Flags::Dadfailed | Flags::Deprecated | Flags::Tentative;
+    let passing = Flags::Secondary | Flags::DadFailed | Flags::Deprecated | Flags::Tentative;
     let is_lasting = ip.is_ipv4() || !message.header.flags.intersects(passing);
     Some(HostAddress { interface: message.header.index, ip, is_lasting })
 }

@@ -4,9 +4,9 @@ use std::io;
 
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::tc::{
-    TcAction, TcActionAttribute, TcActionMirror, TcActionMirrorOption, TcActionOption, TcActionType,
-    TcAttribute, TcFilterU32, TcFilterU32Option, TcHandle, TcMessage, TcMirror, TcMirrorActionType, TcOption,
-    TcU32Key, TcU32Selector, TcU32SelectorFlags,
+    TcAction, TcActionAttribute, TcActionGeneric, TcActionMirror, TcActionMirrorOption, TcActionOption,
+    TcActionType, TcAttribute, TcFilterU32, TcFilterU32Option, TcHandle, TcMessage, TcMirror,
+    TcMirrorActionType, TcOption, TcU32Key, TcU32Selector, TcU32SelectorFlags,
 };
 
 use crate::socket::{CREATE, Netlink};
@@ -32,13 +32,13 @@ impl Netlink {
     /// [`io::ErrorKind::NotFound`] if the kernel lacks one of the modules `sch_ingress`, `cls_u32` and `act_mirred`.
     pub fn redirect(&self, from: u32, packets: &[Redirected], to: u32) -> io::Result<()> {
         let mut qdisc = TcMessage::with_index(from.cast_signed());
-        qdisc.header.handle = TcHandle { major: TcHandle::CLSACT.major, minor: 0 };
+        qdisc.header.handle = TcHandle::new(TcHandle::CLSACT.major, 0);
         qdisc.header.parent = TcHandle::CLSACT;
         qdisc.attributes = vec![TcAttribute::Kind("clsact".to_owned())];
-        self.ask(RouteNetlinkMessage::NewQueueDiscipline(qdisc), CREATE)?;
+        self.ask(RouteNetlinkMessage::NewQdisc(qdisc), CREATE)?;
 
         for packets in packets {
-            self.ask(RouteNetlinkMessage::NewTrafficFilter(filter(from, *packets, to)), CREATE)?;
+            self.ask(RouteNetlinkMessage::NewFilter(filter(from, *packets, to)), CREATE)?;
         }
         Ok(())
     }
@@ -58,11 +58,10 @@ fn filter(from: u32, packets: Redirected, to: u32) -> TcMessage {
     };
     let mut selector = TcU32Selector::default();
     selector.flags = TcU32SelectorFlags::Terminal;
-    selector.nkeys = 1;
     selector.keys = vec![key];
 
     let mut filter = TcMessage::with_index(from.cast_signed());
-    filter.header.parent = TcHandle { major: TcHandle::CLSACT.major, minor: hook };
+    filter.header.parent = TcHandle::new(TcHandle::CLSACT.major, hook);
     filter.header.info = PRIORITY << 16 | u32::from((libc::ETH_P_IPV6 as u16).to_be());
     let options =
         [TcFilterU32Option::Selector(selector), TcFilterU32Option::Action(vec![action(direction, to)])];
@@ -74,15 +73,14 @@ fn filter(from: u32, packets: Redirected, to: u32) -> TcMessage {
 }
 
 fn action(direction: TcMirrorActionType, to: u32) -> TcAction {
-    let mut mirror = TcMirror::default();
-    mirror.generic.action = TcActionType::Stolen;
-    mirror.eaction = direction;
-    mirror.ifindex = to;
+    let mut generic = TcActionGeneric::default();
+    generic.action = TcActionType::Stolen;
+    let mirror = TcMirror::new(generic, direction, to);
 
     let mut action = TcAction::default();
     action.attributes = vec![
         TcActionAttribute::Kind(TcActionMirror::KIND.to_owned()),
-        TcActionAttribute::Options(vec![TcActionOption::Mirror(TcActionMirrorOption::Parms(mirror))]),
+        TcActionAttribute::Options(vec![TcActionOption::Mirror(TcActionMirrorOption::Params(mirror))]),
     ];
     action
 }

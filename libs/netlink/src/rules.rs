@@ -30,7 +30,7 @@ impl SourceRule {
         rule.header.action = RuleAction::ToTable;
         rule.attributes = vec![
             RuleAttribute::Priority(self.priority),
-            RuleAttribute::Iifname(self.interface.clone()),
+            RuleAttribute::IifName(self.interface.clone()),
             RuleAttribute::Source(self.network.into()),
         ];
         rule

@@ -4,8 +4,8 @@ use std::io;
 use std::os::fd::{AsRawFd as _, OwnedFd};
 
 use netlink_packet_core::{
-    NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL, NLM_F_REPLACE, NLM_F_REQUEST, NetlinkBuffer,
-    NetlinkMessage, NetlinkPayload, NlasIterator,
+    Emitable as _, NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL, NLM_F_REPLACE, NLM_F_REQUEST,
+    NetlinkBuffer, NetlinkMessage, NetlinkPayload, NlasIterator,
 };
 use netlink_packet_route::RouteNetlinkMessage;
 use nix::sys::socket::{self, MsgFlags, NetlinkAddr, SockFlag, SockProtocol, SockType};
@@ -43,9 +43,8 @@ impl Netlink {
     fn send(&self, request: RouteNetlinkMessage, flags: u16) -> io::Result<()> {
         let mut request = NetlinkMessage::from(request);
         request.header.flags = NLM_F_REQUEST | flags;
-        request.finalize();
-        let mut bytes = vec![0; request.buffer_len()];
-        request.serialize(&mut bytes);
+        let mut bytes = Vec::new();
+        request.emit(&mut bytes).map_err(io::Error::other)?;
         socket::sendto(self.0.as_raw_fd(), &bytes, &NetlinkAddr::new(0, 0), MsgFlags::empty())?;
         Ok(())
     }
@@ -59,9 +58,8 @@ impl Netlink {
         let mut answer = [0; 32 << 10];
         let read = socket::recv(self.0.as_raw_fd(), &mut answer, MsgFlags::empty())?;
         let answer = take_message(&mut &answer[..read])?;
-        // An error without a code is an acknowledgement.
         if let NetlinkPayload::Error(error) = &answer
-            && error.code.is_some()
+            && !error.is_ack()
         {
             return Err(error.to_io());
         }
@@ -91,7 +89,7 @@ impl Netlink {
 /// Reads the first message of a datagram. Only the attributes that this crate uses are parsed: the library refuses a
 /// whole message for one that it misreads, such as the congestion control of a route.
 fn take_message(datagram: &mut &[u8]) -> io::Result<NetlinkPayload<RouteNetlinkMessage>> {
-    let header = NetlinkBuffer::new_checked(*datagram).map_err(io::Error::other)?;
+    let header = NetlinkBuffer::new(*datagram).map_err(io::Error::other)?;
     let (message, rest) = datagram.split_at(header.length() as usize);
     *datagram = rest;
     // The attributes follow `nlmsghdr`, and `rtmsg`, `ifaddrmsg` or `ifinfomsg`.
@@ -103,15 +101,16 @@ fn take_message(datagram: &mut &[u8]) -> io::Result<NetlinkPayload<RouteNetlinkM
     };
     let (headers, attributes) = message.split_at_checked(start).ok_or(io::ErrorKind::InvalidData)?;
     let mut kept = headers.to_vec();
-    for attribute in NlasIterator::new(attributes) {
-        let attribute = attribute.map_err(io::Error::other)?;
-        if used.contains(&attribute.kind()) {
+    for attribute in NlasIterator::new(attributes).map_err(io::Error::other)? {
+        if used.contains(&attribute.kind_bare()) {
             // An address needs no padding.
-            let length = usize::from(attribute.length());
-            kept.extend(&attribute.into_inner()[..length]);
+            kept.extend(attribute.length().to_ne_bytes());
+            kept.extend(attribute.kind().to_ne_bytes());
+            kept.extend(attribute.value());
         }
     }
-    let length = kept.len() as u32;
-    NetlinkBuffer::new(&mut kept).set_length(length);
+    // The length is the first field of `nlmsghdr`.
+    let length = (kept.len() as u32).to_ne_bytes();
+    kept[..length.len()].copy_from_slice(&length);
     Ok(NetlinkMessage::deserialize(&kept).map_err(io::Error::other)?.payload)
 }

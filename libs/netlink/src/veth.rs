@@ -57,14 +57,11 @@ impl PeerRoute {
 
     fn message(self) -> RouteMessage {
         let mut route = RouteMessage::default();
-        route.header = RouteHeader {
-            address_family: AddressFamily::Inet6,
-            destination_prefix_length: self.prefix_bits,
-            table: self.table,
-            protocol: RouteProtocol::Static,
-            kind: RouteType::Unicast,
-            ..RouteHeader::default()
-        };
+        route.header.address_family = AddressFamily::Inet6;
+        route.header.destination_prefix_length = self.prefix_bits;
+        route.header.table = self.table;
+        route.header.protocol = RouteProtocol::Static;
+        route.header.kind = RouteType::Unicast;
         route.attributes = vec![
             RouteAttribute::Destination(IpAddr::V6(self.network).into()),
             RouteAttribute::Gateway(IpAddr::V6(PEER).into()),
@@ -80,8 +77,8 @@ impl Netlink {
     pub fn add_veth(&self, veth: Veth<'_>) -> io::Result<()> {
         let end = |name: &str| {
             let mut link = LinkMessage::default();
-            link.header.flags = LinkFlags::Noarp;
-            link.header.change_mask = LinkFlags::Noarp | LinkFlags::Multicast;
+            link.header.flags = LinkFlags::NoArp;
+            link.header.change_mask = LinkFlags::NoArp | LinkFlags::Multicast;
             link.attributes = vec![
                 LinkAttribute::IfName(name.to_owned()),
                 LinkAttribute::Address(veth.hardware_address.to_vec()),
@@ -94,7 +91,8 @@ impl Netlink {
 
         let mut link = end(veth.name);
         link.header.index = veth.index;
-        let kind = vec![LinkInfo::Kind(InfoKind::Veth), LinkInfo::Data(InfoData::Veth(InfoVeth::Peer(peer)))];
+        let kind =
+            vec![LinkInfo::Kind(InfoKind::Veth), LinkInfo::Data(InfoData::Veth(vec![InfoVeth::Peer(peer)]))];
         link.attributes.extend([LinkAttribute::Group(veth.group), LinkAttribute::LinkInfo(kind)]);
         self.ask(RouteNetlinkMessage::NewLink(link), CREATE).map(drop)
     }

@@ -32,7 +32,7 @@ impl BodyStorage {
     }
 
     pub(super) fn reserve(&self, bytes: usize) -> bool {
-        self.budget.fetch_update(Ordering::AcqRel, Ordering::Relaxed, |left| left.checked_sub(bytes)).is_ok()
+        self.budget.try_update(Ordering::AcqRel, Ordering::Relaxed, |left| left.checked_sub(bytes)).is_ok()
     }
 
     pub(super) fn release(&self, bytes: usize) {

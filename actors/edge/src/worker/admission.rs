@@ -354,6 +354,7 @@ impl AdmittedRequest {
     }
 
     /// Asks a port with `h2_backend` for an upgrade. If the app takes none, it gets an ordinary request.
+    #[expect(clippy::result_large_err, reason = "hyper's error gives the request back")]
     async fn send_upgrade(
         &mut self,
         request: Box<Request<RequestBody>>,

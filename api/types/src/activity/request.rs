@@ -124,7 +124,7 @@ pub(super) mod tests {
     use skein_routing::replay::Form;
     use skein_routing::retry::Failure;
     use skein_testing as testing;
-    use smallvec::{SmallVec, smallvec};
+    use smallvec::SmallVec;
     use ulid::Ulid;
 
     use super::*;
@@ -133,7 +133,7 @@ pub(super) mod tests {
     pub(in crate::activity) fn record(
         number: u128,
         status: u16,
-        steps: SmallVec<[RecordedStep; 1]>,
+        steps: SmallVec<RecordedStep, 1>,
     ) -> RequestRecord {
         RequestRecord {
             request_id: RequestId { ulid: Ulid(number), region: "iad".parse().unwrap() },
@@ -167,7 +167,7 @@ pub(super) mod tests {
             reason: None,
             code: None,
             by: None,
-            machines: smallvec![machine],
+            machines: SmallVec::from([machine]),
             more: 0,
         })
     }
@@ -177,7 +177,7 @@ pub(super) mod tests {
         let machine = MachineId::from_bits(3);
         let region = "nrt".parse().unwrap();
         let failure = Failure::Unreachable;
-        let steps = smallvec![
+        let steps = SmallVec::from([
             decided(3),
             RecordedStep::Replayed(Replayed {
                 at_us: 1,
@@ -201,7 +201,7 @@ pub(super) mod tests {
             }),
             decided(1),
             RecordedStep::Relayed(Relayed { at_us: 3, machine, via: NodeNumber(2), via_name: None }),
-        ];
+        ]);
         let summary = RequestSummary::new(&record(1, 200, steps), NodeNumber(3));
         let hop = |node, via: Option<u32>, end| Hop { node: NodeNumber(node), via: via.map(NodeNumber), end };
         assert_eq!(

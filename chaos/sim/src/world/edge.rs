@@ -275,7 +275,7 @@ impl World {
     ) {
         if self.current_attempt(edge, request, number).is_some_and(|attempt| !attempt.admitted) {
             self.record_relay(edge, request, reason != RefuseReason::Unreachable);
-            self.fail(edge, request, Failure::Refused(reason), Some(load).filter(|_| reason.knows_load()));
+            self.fail(edge, request, Failure::Refused(reason), reason.knows_load().then_some(load));
         }
     }
 

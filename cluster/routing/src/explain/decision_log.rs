@@ -24,7 +24,7 @@ use crate::retry::Failure;
 /// The steps that were recorded for a request so far.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Steps {
-    pub(super) steps: SmallVec<[RecordedStep; 1]>,
+    pub(super) steps: SmallVec<RecordedStep, 1>,
     /// The number of Machines that all decisions list together.
     pub(super) listed: usize,
     /// The number of steps that were not stored because of [`MAX_STEPS`].
@@ -47,7 +47,7 @@ impl Steps {
     }
 
     /// Returns the steps, and the number of steps that were not stored.
-    pub fn end(self) -> (SmallVec<[RecordedStep; 1]>, u32) {
+    pub fn end(self) -> (SmallVec<RecordedStep, 1>, u32) {
         (self.steps, self.left_out)
     }
 

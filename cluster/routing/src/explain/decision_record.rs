@@ -28,7 +28,7 @@ pub struct DecisionRecord {
     pub by: Option<Arc<CachedReplay>>,
     /// The chosen Machine, then the other candidates, then the Machines that were passed over. If no Machine
     /// was chosen, the Machines have the order of their ids.
-    pub machines: SmallVec<[MachineVerdict; 1]>,
+    pub machines: SmallVec<MachineVerdict, 1>,
     /// The number of Machines that are not listed.
     pub more: u32,
     /// Whether the attempt before this decision still waited for its response.

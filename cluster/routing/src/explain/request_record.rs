@@ -30,7 +30,7 @@ pub struct RequestRecord {
     /// The path, without the query; at most [`MAX_PATH`](super::MAX_PATH) bytes.
     pub path: Box<str>,
     /// The decisions and attempts, in order.
-    pub steps: SmallVec<[RecordedStep; 1]>,
+    pub steps: SmallVec<RecordedStep, 1>,
     /// The number of steps that were not stored because of [`MAX_STEPS`](super::MAX_STEPS).
     pub steps_left_out: u32,
     pub ended: RequestOutcome,

@@ -50,7 +50,7 @@ impl<S: EdgeResources> Routing<S> {
             let start_decision = self.decide_start(&verdicts, None, WaitHistory::default(), inputs);
             return self.wait(start_decision, inputs);
         }
-        let candidates: SmallVec<[Candidate<'_>; 3]> =
+        let candidates: SmallVec<Candidate<'_>, 3> =
             verdicts.iter().filter_map(|(_, verdict)| verdict.as_ref().ok().copied()).collect();
         // Pick a Machine. If there is none, use the error code from earlier failed attempts; if no attempt has failed,
         // use `error_code_when_no_machine`.

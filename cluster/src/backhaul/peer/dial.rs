@@ -398,9 +398,11 @@ async fn send_on_stream(conn: Arc<Conn>, message: Open, permit: OwnedSemaphorePe
 }
 
 async fn send_credits(conn: &Conn) -> Infallible {
-    let Some(credits) = &conn.streams.credits else { return std::future::pending().await };
-    loop {
-        send_message(conn, Open::Credits(credits.next_unsent().await)).await;
+    match &conn.streams.credits {
+        Some(credits) => loop {
+            send_message(conn, Open::Credits(credits.next_unsent().await)).await;
+        },
+        None => std::future::pending().await,
     }
 }
 

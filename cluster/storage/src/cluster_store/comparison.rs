@@ -160,6 +160,7 @@ impl Comparison {
     }
 
     /// The facts after this node's last entry, which need not be committed.
+    #[expect(clippy::result_large_err, reason = "the error is openraft's")]
     pub(super) async fn at_log_end(&self) -> Result<AppliedLog, StorageError<Id>> {
         let mut facts = AppliedLog::clone(&self.applied());
         for entry in self.log.clone().try_get_log_entries(facts.last().next_index()..).await? {

@@ -94,6 +94,7 @@ impl Elections {
         std::future::pending().await
     }
 
+    #[expect(clippy::result_large_err, reason = "the error is openraft's")]
     async fn run_until_stopped(&self) -> Result<Infallible, Fatal<Id>> {
         let Comparison { raft, links, log, .. } = &self.comparison;
         // An earlier run of this task may have ended while the timer was off, or during a campaign.
@@ -149,6 +150,7 @@ impl Elections {
     }
 
     /// Collects votes, and begins their term if they are a quorum and this node's vote is still `before`.
+    #[expect(clippy::result_large_err, reason = "the error is openraft's")]
     async fn campaign(
         &self,
         view: &RaftView,
@@ -196,11 +198,13 @@ fn has_won(view: &RaftView, answers: &BTreeMap<Id, VoteResponse<Id>>) -> bool {
     view.quorums.iter().all(|voters| voters.iter().filter(has_granted).count() * 2 > voters.len())
 }
 
+#[expect(clippy::result_large_err, reason = "the error is openraft's")]
 async fn current_vote(raft: &Raft) -> Result<Vote<Id>, Fatal<Id>> {
     raft.with_raft_state(|state| *state.vote_ref()).await
 }
 
 /// Turns openraft's timer off until this node is no longer a learner.
+#[expect(clippy::result_large_err, reason = "the error is openraft's")]
 async fn rest_while_learner(raft: &Raft) -> Result<(), Fatal<Id>> {
     raft.runtime_config().tick(false);
     let is_learner = |now: &Metrics| now.membership_config.membership().learner_ids().any(|id| id == now.id);

@@ -60,11 +60,11 @@ impl Recovery {
             ClusterStoreError::Start("it has never received an entry from its cluster".into())
         })?;
         let applied = state_machine.applied_state().await.map_err(failed)?.1.membership().clone();
-        let logged_memberships =
+        let mut logged_memberships =
             log.try_get_log_entries(..).await.map_err(failed)?.into_iter().filter_map(|entry| {
                 if let EntryPayload::Membership(membership) = entry.payload { Some(membership) } else { None }
             });
-        let membership = logged_memberships.last().unwrap_or(applied);
+        let membership = logged_memberships.next_back().unwrap_or(applied);
         let vote = log.read_vote().await.map_err(failed)?;
         let state = Arc::clone(&state_machine.watch().borrow().1);
         Ok(Self { log, node, state, voters: membership.voter_ids().collect(), last, vote })

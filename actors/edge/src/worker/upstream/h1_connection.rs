@@ -84,6 +84,7 @@ impl H1Connection {
     ///
     /// # Errors
     /// As [`SendRequest::try_send_request`].
+    #[expect(clippy::result_large_err, reason = "hyper's error gives the request back")]
     pub(crate) async fn send(
         &mut self,
         request: Box<Request<RequestBody>>,

@@ -96,6 +96,7 @@ impl H2Stream {
     ///
     /// # Errors
     /// As [`SendRequest::try_send_request`].
+    #[expect(clippy::result_large_err, reason = "hyper's error gives the request back")]
     pub(crate) async fn send(
         &mut self,
         mut request: Request<RequestBody>,

@@ -73,7 +73,7 @@ async fn node_that_is_always_a_little_behind_is_confirmed() {
     cluster.network.slow.lock().unwrap().insert(number, BOUND / 4);
     let keep_writing = async {
         let mut pace = tokio::time::interval(Duration::from_millis(50));
-        for n in 0.. {
+        for n in 0..100_000 {
             pace.tick().await;
             leader.propose(app(10 + n, &format!("app-{n}"))).await.unwrap();
         }
