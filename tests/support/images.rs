@@ -105,9 +105,11 @@ impl Layer {
         self.listed(Command::new("sh").args(["-c", &format!("ldd \"$0\" | {LIBRARY_PATHS}"), program]))
     }
 
-    /// Adds the files whose paths a command prints.
+    /// Adds the files whose paths a command prints, and the loader's cache, without which it finds no library outside its
+    /// default directories.
     fn listed(mut self, command: &mut Command) -> Self {
-        for path in run(command, TIMEOUT).expect_success().lines().collect::<BTreeSet<_>>() {
+        let paths = run(command, TIMEOUT).expect_success();
+        for path in paths.lines().chain(["/etc/ld.so.cache"]).collect::<BTreeSet<_>>() {
             self.0.append_path_with_name(path, &path[1..]).unwrap();
         }
         self
