@@ -113,9 +113,8 @@ fn write_node(laptop: &Host) {
     let npm = real("npm");
     // Debian keeps the modules of npm beside it.
     let modules = npm.ancestors().nth(3).unwrap();
-    let layer = Layer::new().installed(&[&node, modules]).symlink("usr/local/bin/npm", npm.to_str().unwrap());
-    let layer =
-        layer.symlink("usr/local/bin/node", node.to_str().unwrap()).symlink("usr/bin/env", "/bin/busybox");
+    let layer = Layer::new().installed(&[&node, modules]).on_path("npm", &npm);
+    let layer = layer.on_path("node", &node).symlink("usr/bin/env", "/bin/busybox");
     add_base(
         laptop,
         "node:20-slim",

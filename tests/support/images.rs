@@ -101,6 +101,16 @@ impl Layer {
         self.listed(Command::new("sh").args(["-c", &script, "sh"]).args(paths.iter().map(AsRef::as_ref)))
     }
 
+    /// Makes `/usr/local/bin/NAME` lead to an installed program, unless the program is that file.
+    pub(crate) fn on_path(self, name: &str, program: &Path) -> Self {
+        let link = format!("usr/local/bin/{name}");
+        if program == Path::new("/").join(&link) {
+            self
+        } else {
+            self.symlink(&link, program.to_str().unwrap())
+        }
+    }
+
     pub(crate) fn libraries_of(self, program: &str) -> Self {
         self.listed(Command::new("sh").args(["-c", &format!("ldd \"$0\" | {LIBRARY_PATHS}"), program]))
     }

@@ -77,7 +77,7 @@ pub(crate) fn add_redis(layout: &mut Layout) {
 /// Without npm, which would have no registry to ask.
 pub(crate) fn add_node(layout: &mut Layout) {
     let node = program("node").unwrap().canonicalize().unwrap();
-    let layer = Layer::new().installed(&[&node]).symlink("usr/local/bin/node", node.to_str().unwrap());
+    let layer = Layer::new().installed(&[&node]).on_path("node", &node);
     let process = json!({"Cmd": ["node"], "Env": [format!("PATH={PATH}")]});
     layout.add("26", process, &[&Layer::busybox().bytes(), &layer.bytes()]);
 }
