@@ -202,6 +202,7 @@ const TWICE: &[(&str, &str)] = &[
     ("socket2", "fast-socks5 uses 0.5, but opens no socket here: it gets tokio streams"),
     ("lru", "chitchat uses 0.17, and ratatui 0.18"),
     ("nix", "boringtun and rustic_core use 0.31, and object_store 0.32"),
+    ("smallvec", "hyper, hickory and others use 1.x; no value passes between them and the workspace"),
     ("walkdir", "object_store and rustic_core use 2.x"),
     ("zstd", "async-compression uses 0.14, and chitchat 0.13; both use the same C library"),
 ];
