@@ -1,6 +1,7 @@
 //! A running cluster on this host, as controlled by its launcher.
 
 mod membership;
+mod shared_barrier;
 mod visibility;
 
 use std::sync::{Arc, Mutex, PoisonError};
@@ -10,6 +11,7 @@ use nix::sys::signal::Signal;
 use skein_api_client::{Call, Client, ErrorChain};
 use skein_api_types::{ApiJson, ClusterJson, CreateJoinToken, OtlpJson, RunningNodeJson};
 use skein_model::NodeName;
+use skein_model::facts::LARGE_CLUSTER;
 use skein_model::isolation::Isolation;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
@@ -47,6 +49,7 @@ struct Inner {
     nodes: Mutex<Vec<Arc<Node>>>,
     /// Held while a node is added or removed.
     membership_lock: tokio::sync::Mutex<()>,
+    shared_barrier: shared_barrier::SharedBarrier,
     starter: Arc<Starter>,
     token: String,
     client: Client,
@@ -81,6 +84,7 @@ impl Testbed {
             lock: Mutex::new(Some(lock)),
             nodes: Mutex::new(nodes),
             membership_lock: tokio::sync::Mutex::default(),
+            shared_barrier: Default::default(),
             starter,
             token,
             client,
@@ -341,11 +345,18 @@ impl Testbed {
             self.call(node, CALL_TIMEOUT, Client::undrain)
         })
         .await?;
-        self.retry(node, deadline, "was not seen by all", || {
+        let barrier = self.retry(node, deadline, "was not seen by all", || {
             self.call(node, DRAIN_TIMEOUT, |client, _| client.barrier())
-        })
-        .await?;
-        self.wait_until_visible(deadline, Some(&node.spec.name)).await?;
+        });
+        let visible = self.wait_until_visible(deadline, Some(&node.spec.name));
+        if self.members().len() > LARGE_CLUSTER {
+            // The barrier of another node covers this one only once that node sees it.
+            visible.await?;
+            self.0.shared_barrier.pass(barrier).await?;
+        } else {
+            barrier.await?;
+            visible.await?;
+        }
         node.with(|state| state.ready = true);
         self.0.changes.send_modify(|count| *count += 1);
         Ok(())
