@@ -126,11 +126,15 @@ async fn large_cluster_is_quiet_and_still_spreads_a_change_at_once_and_notices_a
     let all_alive = |members: &Members| (1..=NODES).all(|number| is_alive(members, number));
     assert_holds(&nodes[0], Duration::from_secs(5), "all alive while the last relays end", all_alive).await;
     let sent = || nodes.iter().map(|gossip| gossip.counters().sent).sum::<u64>();
+    let dropped = || nodes.iter().map(|gossip| gossip.counters().dropped).sum::<u64>();
 
-    let before = sent();
+    let before = (sent(), dropped());
     assert_holds(&nodes[0], Duration::from_secs(IDLE_SECONDS), "all alive", all_alive).await;
+    // All rounds begin at the same instant here. Now and then so many choose one node that it leaves some unanswered.
+    let unanswered = dropped() - before.1;
+    assert!(unanswered < IDLE_SECONDS, "{unanswered} exchanges got no answer");
     assert_eq!(
-        sent() - before,
+        sent() - before.0 + unanswered,
         u64::from(NODES) * IDLE_SECONDS * 4,
         "two exchanges of two messages each second"
     );
