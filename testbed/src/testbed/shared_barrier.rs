@@ -37,7 +37,8 @@ mod tests {
 
     /// Makes four calls, the last three while the first barrier runs. Returns whose barriers ran, and who succeeded.
     async fn four_calls(failing: Option<u8>) -> (Vec<u8>, [bool; 4]) {
-        let (shared, ran) = (&SharedBarrier::default(), &RefCell::new(Vec::new()));
+        let shared = &SharedBarrier::default();
+        let ran = &RefCell::new(Vec::new());
         let call = |caller| {
             shared.pass(async move {
                 ran.borrow_mut().push(caller);
