@@ -1,6 +1,6 @@
 //! The pictures of a workload: its operations and staleness over time, and the time line of a proof.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use skein_consistency::Outcome;
 
 use super::plot::{Axis, Series, Shape, WIDTH, number, plot};
@@ -13,7 +13,7 @@ const BAR: f64 = 10.0;
 /// The number of parts of the time axis.
 const TICKS: u32 = 6;
 
-pub(super) fn plots(workload: &WorkloadRecord, axis: Axis<'_>) -> Markup {
+pub(super) fn plots(workload: &WorkloadRecord, axis: Axis<'_>) -> Html {
     let series = |name, color, counts: &dyn Fn(&OperationRecord) -> bool| {
         let mut values = vec![0.0; axis.seconds];
         for record in
@@ -56,7 +56,7 @@ struct Row<'r> {
 }
 
 /// Draws a row for each operation of a proof, and for each fault of that time.
-pub(super) fn proof(proof: &[ProofStep], run: &RunRecord) -> Markup {
+pub(super) fn proof(proof: &[ProofStep], run: &RunRecord) -> Html {
     let Some([from_ms, to_ms]) = ProofStep::span_ms(proof) else { return html! {} };
     let operations = || proof.iter().map(|step| &step.operation.operation);
     let first_s = operations().map(|operation| operation.start_us).min().unwrap_or_default() as f64 / 1e6;
@@ -99,7 +99,7 @@ pub(super) fn proof(proof: &[ProofStep], run: &RunRecord) -> Markup {
 }
 
 /// The traces of the operations of a proof.
-pub(super) fn traces(proof: &[ProofStep], run: &RunRecord) -> Markup {
+pub(super) fn traces(proof: &[ProofStep], run: &RunRecord) -> Html {
     html! {
         @for step in proof {
             @if let Some(trace) = run.traces.operations.iter().find(|trace| trace.span.trace_id == step.operation.trace_id) {

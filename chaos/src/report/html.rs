@@ -1,6 +1,6 @@
 //! A page with the verdicts, plots and the time line of runs. It needs no other file and no script.
 
-use maud::{DOCTYPE, Markup, PreEscaped, html};
+use maud::{DOCTYPE, Html, html};
 use skein_faults::units::seconds;
 
 use super::history;
@@ -12,7 +12,7 @@ use crate::record::{
 };
 use crate::verdict::failure_lines;
 
-const STYLE: &str = include_str!("style.css");
+const STYLE: Html = Html::from_already_escaped_const(include_str!("style.css"));
 
 pub fn html(runs: &[RunRecord], not_run: &[NotRun]) -> String {
     let count = runs.len() + not_run.len();
@@ -61,7 +61,7 @@ pub fn search_html(summary: &Summary) -> String {
     page(&summary.title, &body)
 }
 
-fn plan(summary: &Summary) -> Markup {
+fn plan(summary: &Summary) -> Html {
     let class = |status| match status {
         Status::Passed => "held",
         Status::Failed => "broken",
@@ -84,7 +84,7 @@ fn plan(summary: &Summary) -> Markup {
     }
 }
 
-fn trials(summary: &Summary) -> Markup {
+fn trials(summary: &Summary) -> Html {
     html! {
         table.plan {
             tr { th { "Run" } th { "Began" } th {} th { "Faults" } th { "Result" } }
@@ -101,7 +101,7 @@ fn trials(summary: &Summary) -> Markup {
     }
 }
 
-fn page(title: &str, body: &Markup) -> String {
+fn page(title: &str, body: &Html) -> String {
     let page = html! {
         (DOCTYPE)
         html lang="en" {
@@ -109,7 +109,7 @@ fn page(title: &str, body: &Markup) -> String {
                 meta charset="utf-8";
                 meta name="viewport" content="width=device-width";
                 title { (title) }
-                style { (PreEscaped(STYLE)) }
+                style { (STYLE) }
             }
             body { (body) }
         }
@@ -117,7 +117,7 @@ fn page(title: &str, body: &Markup) -> String {
     without_forbidden_characters(&page.into_string())
 }
 
-fn overview(runs: &[RunRecord], not_run: &[NotRun]) -> Markup {
+fn overview(runs: &[RunRecord], not_run: &[NotRun]) -> Html {
     html! {
         div.panel {
             table {
@@ -139,7 +139,7 @@ fn overview(runs: &[RunRecord], not_run: &[NotRun]) -> Markup {
     }
 }
 
-fn badge(outcome: Outcome) -> Markup {
+fn badge(outcome: Outcome) -> Html {
     let class = match outcome {
         Outcome::Survived => "held",
         Outcome::Failed => "broken",
@@ -148,11 +148,11 @@ fn badge(outcome: Outcome) -> Markup {
     html! { span class={ "badge " (class) } { (outcome) } }
 }
 
-fn not_run_badge() -> Markup {
+fn not_run_badge() -> Html {
     html! { span.badge.broken { "could not be run" } }
 }
 
-fn error_section(NotRun { scenario, error }: &NotRun) -> Markup {
+fn error_section(NotRun { scenario, error }: &NotRun) -> Html {
     html! {
         section id=(scenario) {
             h2 { (scenario) " " (not_run_badge()) }
@@ -161,7 +161,7 @@ fn error_section(NotRun { scenario, error }: &NotRun) -> Markup {
     }
 }
 
-fn section(run: &RunRecord) -> Markup {
+fn section(run: &RunRecord) -> Html {
     let nodes: Vec<&str> = run.nodes.iter().map(|node| node.as_str()).collect();
     let RunRecord { traffic, verdicts, .. } = run;
     let operations = || run.workloads.iter().flat_map(|workload| &workload.history);
@@ -199,7 +199,7 @@ fn failures_id(run: &RunRecord) -> String {
     format!("{}-failures", run.scenario)
 }
 
-fn findings(question: &str, findings: &[Finding], run: &RunRecord) -> Markup {
+fn findings(question: &str, findings: &[Finding], run: &RunRecord) -> Html {
     let answer = Answer::of(findings);
     let words = match answer {
         Answer::Yes => "Yes",
@@ -243,7 +243,7 @@ fn answer_class(answer: Answer) -> &'static str {
     }
 }
 
-fn plots(run: &RunRecord) -> Markup {
+fn plots(run: &RunRecord) -> Html {
     let traffic = &run.traffic;
     let of =
         |value: fn(&crate::record::Second) -> f64| traffic.seconds.iter().map(value).collect::<Vec<f64>>();
@@ -285,7 +285,7 @@ fn plots(run: &RunRecord) -> Markup {
     }
 }
 
-fn failures(kinds: &[FailureKind]) -> Markup {
+fn failures(kinds: &[FailureKind]) -> Html {
     html! {
         h3 { "What failed" }
         @for kind in kinds {
@@ -306,7 +306,7 @@ fn failures(kinds: &[FailureKind]) -> Markup {
     }
 }
 
-fn timeline(entries: &[TimelineEntry]) -> Markup {
+fn timeline(entries: &[TimelineEntry]) -> Html {
     let class = |kind: TimelineEntryKind| match kind {
         TimelineEntryKind::Fault => "fault",
         TimelineEntryKind::Healed => "healed",

@@ -3,11 +3,14 @@
 //! A search has a case for each fault of its plan and for each random schedule. It has a failure only if its exit code is 1
 //! or 2, and an error only if that is 3.
 
-use maud::{Markup, PreEscaped, html};
+use maud::{Html, html};
 
 use super::text::without_forbidden_characters;
 use crate::explore::{Ending, Purpose, Row, RunVerdict, Status, Summary, Trial};
 use crate::record::{Answer, Finding, NotRun, RunRecord};
+
+const XML_DECLARATION: Html =
+    Html::from_already_escaped_const("<?xml version=\"1.0\" encoding=\"UTF-8\"?>\n");
 
 #[derive(Default)]
 struct Suite {
@@ -146,7 +149,7 @@ fn document(name: &str, suites: &[Suite]) -> String {
     let tests: usize = suites.iter().map(|suite| suite.cases.len()).sum();
     let count = |result| suites.iter().map(|suite| suite.count(result)).sum::<usize>();
     let document = html! {
-        (PreEscaped("<?xml version=\"1.0\" encoding=\"UTF-8\"?>\n"))
+        (XML_DECLARATION)
         testsuites name=(name) tests=(tests) failures=(count(CaseResult::Failure)) errors=(count(CaseResult::Error)) {
             @for suite in suites { (suite_element(suite)) }
         }
@@ -154,7 +157,7 @@ fn document(name: &str, suites: &[Suite]) -> String {
     without_forbidden_characters(&document.into_string())
 }
 
-fn suite_element(suite: &Suite) -> Markup {
+fn suite_element(suite: &Suite) -> Html {
     let time = suite.time_ms.map(|ms| format!("{:.3}", ms as f64 / 1e3));
     html! {
         testsuite name=(suite.name) tests=(suite.cases.len()) failures=(suite.count(CaseResult::Failure))

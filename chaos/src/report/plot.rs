@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::record::{FaultRecord, StepRecord};
 
@@ -60,7 +60,7 @@ pub(super) enum Shape {
 }
 
 /// Draws a row for each fault and each command.
-pub(super) fn lanes(axis: Axis<'_>) -> Markup {
+pub(super) fn lanes(axis: Axis<'_>) -> Html {
     let faults = axis.faults.iter().map(|fault| (axis.span(fault), &fault.text, false));
     let rows: Vec<_> = faults
         .chain(axis.steps.iter().map(|step| (axis.between(step.at_ms, step.ended_ms), &step.text, true)))
@@ -84,7 +84,7 @@ pub(super) fn lanes(axis: Axis<'_>) -> Markup {
 }
 
 /// Draws the series, and marks the time of each fault.
-pub(super) fn plot(title: &str, unit: &str, shape: Shape, series: &[Series<'_>], axis: Axis<'_>) -> Markup {
+pub(super) fn plot(title: &str, unit: &str, shape: Shape, series: &[Series<'_>], axis: Axis<'_>) -> Html {
     let seconds = axis.seconds;
     let sum = |at: usize| series.iter().filter_map(|series| series.values.get(at)).sum::<f64>();
     let highest = match shape {
