@@ -7,6 +7,8 @@ use crate::support::{Cluster, Request, TIMEOUT, eventually, run_alone};
 /// Whom a node meets during the launch depends on the order of the joins, so the test counts the connections of one that
 /// returns to a settled cluster.
 const RETURNING: &str = "lhr-6";
+/// How far a node that does not vote gives way among the 26 nodes of this test, in steps of `nice`.
+const LOWERED_BY: i32 = 9;
 
 #[test]
 fn node_that_returns_to_a_large_cluster_connects_to_few_others_and_reaches_a_machine_on_any() {
@@ -22,7 +24,7 @@ fn node_that_returns_to_a_large_cluster_connects_to_few_others_and_reaches_a_mac
     for voter in voters {
         assert_eq!(niceness(&cluster, &voter), niceness(&cluster, "iad-1"), "{voter}");
     }
-    assert_eq!(niceness(&cluster, "iad-4"), (niceness(&cluster, "iad-1") + 10).min(19));
+    assert_eq!(niceness(&cluster, "iad-4"), (niceness(&cluster, "iad-1") + LOWERED_BY).min(19));
 
     cluster.skein(&["chaos", "inject", "kill", RETURNING]).expect_success();
     wait_until_all_see(&cluster, "its death", false);
