@@ -345,9 +345,7 @@ impl Testbed {
             self.call(node, CALL_TIMEOUT, Client::undrain)
         })
         .await?;
-        let barrier = self.retry(node, deadline, "was not seen by all", || {
-            self.call(node, DRAIN_TIMEOUT, |client, _| client.barrier())
-        });
+        let barrier = self.retry(node, deadline, "was not seen by all", || self.barrier_for(node));
         let visible = self.wait_until_visible(deadline, Some(&node.spec.name));
         if self.members().len() > LARGE_CLUSTER {
             // The barrier of another node covers this one only once that node sees it.
@@ -360,6 +358,16 @@ impl Testbed {
         node.with(|state| state.ready = true);
         self.0.changes.send_modify(|count| *count += 1);
         Ok(())
+    }
+
+    /// Runs a barrier for a node that has just started.
+    ///
+    /// A barrier opens a link to every node. A large testbed therefore runs it on its first ready node, which usually
+    /// leads the cluster store and has those links already.
+    async fn barrier_for(&self, started: &Node) -> Result<(), TestbedError> {
+        let members = self.members();
+        let first = members.iter().find(|node| node.view().ready).filter(|_| members.len() > LARGE_CLUSTER);
+        self.call(first.map_or(started, Arc::as_ref), DRAIN_TIMEOUT, |client, _| client.barrier()).await
     }
 
     /// Starts a second process from a copy of a running node's data directory. Returns when the copy has ended, because

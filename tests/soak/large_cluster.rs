@@ -46,6 +46,22 @@ fn node_that_returns_to_a_large_cluster_connects_to_few_others_and_reaches_a_mac
     assert_eq!(reply.json()["region"], "iad");
 }
 
+#[test]
+fn node_returns_to_a_large_cluster_whose_first_node_has_a_full_disk() {
+    run_alone();
+    let cluster = Cluster::up(&["--regions", "iad:20,lhr:6", "--no-demo"]);
+    cluster.skein(&["chaos", "inject", "disk", "iad-1", "full"]).expect_success();
+    eventually("iad-1 has noticed its disk", TIMEOUT, || {
+        let created = cluster.skein(&["apps", "create", "shop"]);
+        if created.stderr.contains("its disk is full") { Ok(()) } else { Err(created) }
+    });
+    cluster.skein(&["chaos", "inject", "restart", RETURNING]).expect_success();
+
+    let nodes = cluster.api_at("lhr-1", "GET", "/skein/v1/nodes").expect_success().json();
+    let node = nodes.as_array().unwrap().iter().find(|node| node["name"] == RETURNING).unwrap();
+    assert!(node["alive"] == true && node["draining"] == false, "{node}");
+}
+
 fn niceness(cluster: &Cluster, node: &str) -> i32 {
     let stat = std::fs::read_to_string(format!("/proc/{}/stat", cluster.pid(node))).unwrap();
     stat.rsplit_once(") ").unwrap().1.split(' ').nth(16).unwrap().parse().unwrap()
