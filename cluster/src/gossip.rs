@@ -27,7 +27,7 @@ use std::sync::{Arc, Mutex};
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
-pub use config::{GossipConfig, GossipTransport, MAX_MESSAGE};
+pub use config::{GossipConfig, GossipTransport, HEARTBEAT_WINDOW, MAX_MESSAGE};
 pub use counters::GossipCounters;
 use counters::{Counters, count};
 use driver::{RestartState, VersionReply};

@@ -1,15 +1,15 @@
 //! The failure detector of chitchat. A node is considered dead when its last heartbeat is older than
 //! [`THRESHOLD`] times the mean interval between its heartbeats.
 //!
-//! chitchat keeps the last 1,000 intervals. The model keeps only their number and sum, and a new interval
-//! replaces an average one when the window is full.
+//! chitchat keeps the last [`HEARTBEAT_WINDOW`] intervals. The model keeps only their number and sum, and a new
+//! interval replaces an average one when the window is full.
+
+use skein_cluster::gossip::HEARTBEAT_WINDOW;
 
 use crate::schedule::{Micros, SECOND};
 
 /// chitchat's `phi_threshold`.
 pub const THRESHOLD: f64 = 8.0;
-/// chitchat's `sampling_window_size`.
-const WINDOW: f64 = 1_000.0;
 /// Longer intervals are ignored: chitchat's `max_interval`.
 const MAX_INTERVAL: Micros = 10 * SECOND;
 /// The weight of the assumed mean, as a number of intervals.
@@ -30,7 +30,7 @@ impl Heartbeats {
         if let Some(last) = self.last.replace(now)
             && now - last <= MAX_INTERVAL
         {
-            if self.count >= WINDOW {
+            if self.count >= HEARTBEAT_WINDOW as f64 {
                 self.sum -= self.sum / self.count;
                 self.count -= 1.0;
             }

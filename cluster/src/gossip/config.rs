@@ -18,6 +18,11 @@ pub trait GossipTransport: Send + Sync + 'static {
 /// Longer messages from peers are dropped and counted.
 pub const MAX_MESSAGE: usize = 65_510;
 
+/// The number of intervals between a peer's heartbeats from which the failure detector takes its mean. They cover some
+/// minutes and fit one page of memory. Further pages would become resident only as they fill, so that the memory of an idle
+/// cluster would grow with the square of its nodes.
+pub const HEARTBEAT_WINDOW: usize = 512;
+
 /// The configuration of gossip. Make it with [`GossipConfig::new`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GossipConfig {

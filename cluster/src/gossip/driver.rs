@@ -15,7 +15,7 @@ use tokio::time;
 use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 
-use super::config::GossipTransport;
+use super::config::{GossipConfig, GossipTransport, HEARTBEAT_WINDOW};
 use super::counters::count;
 use super::node::{GossipNode, OwnState, UNREADABLE, machine_key, node_key};
 use super::push::PushCandidate;
@@ -144,11 +144,7 @@ impl Driver<'_> {
             gossip_interval: config.tick,
             listen_addr: address,
             seed_nodes: Vec::new(),
-            failure_detector_config: FailureDetectorConfig {
-                initial_interval: config.tick,
-                dead_node_grace_period: config.dead_grace,
-                ..FailureDetectorConfig::default()
-            },
+            failure_detector_config: failure_detector_config(config),
             // A peer that was disconnected for longer gets the complete state of a node.
             marked_for_deletion_grace_period: config.dead_grace,
             catchup_callback: None,
@@ -468,7 +464,30 @@ impl OwnState {
     }
 }
 
+fn failure_detector_config(config: &GossipConfig) -> FailureDetectorConfig {
+    FailureDetectorConfig {
+        sampling_window_size: HEARTBEAT_WINDOW,
+        initial_interval: config.tick,
+        dead_node_grace_period: config.dead_grace,
+        ..FailureDetectorConfig::default()
+    }
+}
+
 fn newest_generation(chitchat: &Chitchat, number: NodeNumber) -> Option<u64> {
     let ids = chitchat.node_states().keys().filter(|id| number_of(id) == Some(number));
     ids.map(|id| id.generation_id).max()
+}
+
+#[cfg(test)]
+mod tests {
+    use ulid::Ulid;
+
+    use super::*;
+
+    #[test]
+    fn heartbeat_intervals_of_a_peer_fit_the_smallest_page_of_memory() {
+        let config = failure_detector_config(&GossipConfig::new(NodeNumber(1), 1, Ulid::nil()));
+        let bytes = config.sampling_window_size * size_of::<f64>();
+        assert!(bytes <= 4096, "{bytes} bytes");
+    }
 }
