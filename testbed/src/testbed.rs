@@ -345,9 +345,12 @@ impl Testbed {
             self.call(node, CALL_TIMEOUT, Client::undrain)
         })
         .await?;
-        let barrier = self.retry(node, deadline, "was not seen by all", || self.barrier_for(node));
+        let is_large = self.members().len() > LARGE_CLUSTER;
+        let barrier = self.retry(node, deadline, "was not seen by all", || async {
+            if is_large { self.barrier_on_first_ready_node(node).await } else { self.barrier_on(node).await }
+        });
         let visible = self.wait_until_visible(deadline, Some(&node.spec.name));
-        if self.members().len() > LARGE_CLUSTER {
+        if is_large {
             // The barrier of another node covers this one only once that node sees it.
             visible.await?;
             self.0.shared_barrier.pass(barrier).await?;
@@ -360,14 +363,17 @@ impl Testbed {
         Ok(())
     }
 
-    /// Runs a barrier for a node that has just started.
-    ///
-    /// A barrier opens a link to every node. A large testbed therefore runs it on its first ready node, which usually
-    /// leads the cluster store and has those links already.
-    async fn barrier_for(&self, started: &Node) -> Result<(), TestbedError> {
-        let members = self.members();
-        let first = members.iter().find(|node| node.view().ready).filter(|_| members.len() > LARGE_CLUSTER);
-        self.call(first.map_or(started, Arc::as_ref), DRAIN_TIMEOUT, |client, _| client.barrier()).await
+    /// A barrier opens a link to every node. The first ready node usually leads the cluster store, and has those links
+    /// already. If no node is ready, the barrier runs on `started`.
+    async fn barrier_on_first_ready_node(&self, started: &Node) -> Result<(), TestbedError> {
+        match self.members().iter().find(|node| node.view().ready) {
+            Some(first) => self.barrier_on(first).await,
+            None => self.barrier_on(started).await,
+        }
+    }
+
+    async fn barrier_on(&self, node: &Node) -> Result<(), TestbedError> {
+        self.call(node, DRAIN_TIMEOUT, |client, _| client.barrier()).await
     }
 
     /// Starts a second process from a copy of a running node's data directory. Returns when the copy has ended, because
