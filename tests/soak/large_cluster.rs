@@ -55,6 +55,19 @@ fn node_returns_to_a_large_cluster_whose_first_node_has_a_full_disk() {
         let created = cluster.skein(&["apps", "create", "shop"]);
         if created.stderr.contains("its disk is full") { Ok(()) } else { Err(created) }
     });
+    assert_returns_after_a_restart(&cluster);
+}
+
+#[test]
+fn node_returns_to_a_large_cluster_whose_first_node_has_a_cut_and_a_lossy_link() {
+    run_alone();
+    let cluster = Cluster::up(&["--regions", "iad:20,lhr:6", "--no-demo"]);
+    cluster.skein(&["chaos", "inject", "partition", "iad-1", "iad-9"]).expect_success();
+    cluster.skein(&["chaos", "inject", "loss", "iad-1", RETURNING, "20%"]).expect_success();
+    assert_returns_after_a_restart(&cluster);
+}
+
+fn assert_returns_after_a_restart(cluster: &Cluster) {
     cluster.skein(&["chaos", "inject", "restart", RETURNING]).expect_success();
 
     let nodes = cluster.api_at("lhr-1", "GET", "/skein/v1/nodes").expect_success().json();
