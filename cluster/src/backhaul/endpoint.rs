@@ -17,6 +17,7 @@ use ring::hmac;
 use tokio::runtime::Handle;
 use tokio_util::task::TaskTracker;
 
+use super::stream_limit::ON_DEMAND_STREAMS;
 use super::{BackhaulConfig, congestion, window};
 use crate::identity::Identity;
 use crate::link;
@@ -50,13 +51,6 @@ pub(super) fn endpoint_config(identity: &Identity) -> EndpointConfig {
     config.max_udp_payload_size(MAX_PACKET).expect("invariant: the size is above the minimum of 1,200 bytes");
     config.cid_generator(move || Box::new(HashedConnectionIdGenerator::from_key(id_key)));
     config
-}
-
-/// The initial limit of streams that a peer may open.
-const INITIAL_STREAMS: u32 = 512;
-
-pub(super) fn initial_streams(config: &BackhaulConfig) -> u32 {
-    config.streams.min(INITIAL_STREAMS)
 }
 
 /// The settings of dialled and of accepted connections.
@@ -115,7 +109,8 @@ fn transport(config: &BackhaulConfig, stream_window: u32, is_loopback: bool) -> 
     // connections are probed rarely.
     let idle = (config.probe_idle * 3).max(config.silence_timeout).try_into().ok();
     transport
-        .max_concurrent_bidi_streams(initial_streams(config).into())
+        // A limit can't be taken back, so this is the lowest one. Serving the connection sets its own.
+        .max_concurrent_bidi_streams(config.streams.min(ON_DEMAND_STREAMS).into())
         .max_concurrent_uni_streams(MESSAGE_STREAMS.into())
         .max_idle_timeout(idle)
         .mtu_discovery_config(Some(mtu_discovery))
@@ -142,9 +137,9 @@ fn unverified(mut transport: TransportConfig) -> TransportConfig {
     transport
 }
 
-/// Applies the limits for authenticated nodes to an accepted connection.
+/// Applies the limits for authenticated nodes to an accepted connection. That of bidirectional streams follows when the
+/// connection is served.
 pub(super) fn apply_member_limits(connection: &Connection, config: &BackhaulConfig) {
-    connection.set_max_concurrent_bi_streams(initial_streams(config).into());
     connection.set_max_concurrent_uni_streams(MESSAGE_STREAMS.into());
     connection.set_send_window(config.connection_window);
     connection.set_receive_window(VarInt::from_u64(config.connection_window).unwrap_or(VarInt::MAX));

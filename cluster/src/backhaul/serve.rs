@@ -19,7 +19,7 @@ use super::halves::WaitingHalves;
 use super::parts::{Backhaul, BackhaulParts};
 use super::peer::Peer;
 use super::stream::{FrameReceiver, FrameStream, INVALID_FRAME, NO_FIRST_FRAME};
-use super::stream_limit::StreamLimit;
+use super::stream_limit::{StreamLimit, initial_streams};
 use super::streams::InFlight;
 use super::unverified::{UnverifiedLimit, Verdict};
 use super::{ask, endpoint, tls};
@@ -166,10 +166,13 @@ pub(super) async fn serve_connection(
 ) -> ConnectionError {
     let connection = &conn.connection;
     let status = &peer.status;
-    let mut probes = Probes::new(*shared.connects_on_demand.borrow(), clock::now());
+    let is_on_demand = *shared.connects_on_demand.borrow();
+    let mut probes = Probes::new(is_on_demand, clock::now());
     let mut udp_halves = WaitingHalves::default();
     let limit = |initial| StreamLimit::new(initial, shared.config.streams, clock::now());
-    let mut stream_limit = limit(endpoint::initial_streams(&shared.config));
+    let initial_streams = initial_streams(&shared.config, is_on_demand);
+    connection.set_max_concurrent_bi_streams(initial_streams.into());
+    let mut stream_limit = limit(initial_streams);
     let mut message_limit = limit(endpoint::MESSAGE_STREAMS);
     let sleep = tokio::time::sleep_until(clock::now().into());
     tokio::pin!(sleep);

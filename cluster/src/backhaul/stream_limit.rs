@@ -1,7 +1,21 @@
-//! The number of streams that a peer may open. It grows on demand: quinn allocates about 70 bytes for each stream in
-//! advance, and most connections of a large cluster carry few.
+//! The number of streams that a peer may open. It grows on demand, because quinn's memory follows the limit and not the open
+//! streams: it allocates about 70 bytes for each in advance, and keeps the state of as many finished streams for reuse.
 
 use std::time::{Duration, Instant};
+
+use super::BackhaulConfig;
+
+/// The initial limit of a connection in a small cluster.
+const INITIAL_STREAMS: u32 = 512;
+/// The initial limit of a connection on demand. Most of them carry only a query every few seconds, and with a higher limit
+/// these would add to the memory of an idle cluster for hours.
+pub(super) const ON_DEMAND_STREAMS: u32 = 16;
+
+/// Returns the number of bidirectional streams that a peer may open on a new connection.
+pub(super) fn initial_streams(config: &BackhaulConfig, is_on_demand: bool) -> u32 {
+    let streams = if is_on_demand { ON_DEMAND_STREAMS } else { INITIAL_STREAMS };
+    streams.min(config.streams)
+}
 
 pub(super) struct StreamLimit {
     allowed: u32,

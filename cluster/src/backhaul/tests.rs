@@ -3,4 +3,5 @@ mod faults;
 mod full_links;
 mod relay;
 mod setup;
+mod stream_limits;
 mod streams;
