@@ -64,4 +64,17 @@ mod tests {
         assert_eq!(grown(1, 300), Some(2_048));
         assert_eq!(grown(9_000, 5), Some(10_000));
     }
+
+    #[test]
+    fn limit_on_demand_stays_with_a_query_each_second_and_grows_before_a_burst_fills_it() {
+        let start = skein_clock::now();
+        let rtt = Duration::from_millis(300);
+        let mut limit = StreamLimit::new(ON_DEMAND_STREAMS, 10_000, start);
+        for second in 0..600 {
+            assert_eq!(limit.on_stream(1, rtt, start + Duration::from_secs(second)), None);
+        }
+
+        let burst_at = start + Duration::from_secs(600);
+        assert_eq!((1..=8).find_map(|open| limit.on_stream(open, rtt, burst_at)), Some(64));
+    }
 }

@@ -1,8 +1,10 @@
 //! The number of streams that a peer may open.
 
+use std::collections::BTreeMap;
 use std::pin::pin;
 use std::task::{Context, Poll, Waker};
-use std::time::Duration;
+
+use skein_model::fault::LinkRule;
 
 use super::setup::*;
 
@@ -34,17 +36,12 @@ fn room(node: &Node, peer: u32) -> usize {
 }
 
 #[tokio::test]
-async fn connection_on_demand_has_room_for_few_streams_while_it_carries_single_queries() {
+async fn connection_on_demand_begins_with_room_for_few_streams() {
     let [a, b] = nodes_connected_on_demand().await;
-    for _ in 0..20 {
-        let round_trip = a.report(2).rtt.max(b.report(1).rtt);
-        tokio::time::sleep(round_trip.max(Duration::from_millis(10))).await;
-        a.echo(2, "idle").await.unwrap();
-        b.echo(1, "idle").await.unwrap();
-    }
+    b.echo(1, "answers").await.unwrap();
 
     for room in [room(&a, 2), room(&b, 1)] {
-        assert!(room <= 16, "room for {room} streams");
+        assert!((15..=16).contains(&room), "room for {room} streams after one query");
     }
 }
 
@@ -64,6 +61,16 @@ async fn connection_on_demand_grows_to_a_thousand_streams_in_each_direction() {
     let [mut a, mut b] = nodes_connected_on_demand().await;
     open_a_thousand_streams(&a, &mut b).await;
     open_a_thousand_streams(&b, &mut a).await;
+}
+
+#[tokio::test]
+async fn connection_on_demand_grows_on_a_lossy_link() {
+    let [a, mut b] = nodes_connected_on_demand().await;
+    let lossy = LinkRule { loss: 0.1, ..LinkRule::default() };
+    a.links.set_faults(BTreeMap::from([(number(2), lossy)]));
+    b.links.set_faults(BTreeMap::from([(number(1), lossy)]));
+
+    open_a_thousand_streams(&a, &mut b).await;
 }
 
 async fn open_a_thousand_streams(from: &Node, to: &mut Node) {
