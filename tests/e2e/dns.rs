@@ -9,7 +9,7 @@ use serde_json::json;
 
 use crate::support::cluster::{User, json_string};
 use crate::support::process::{ChildGuard, alive, pids_with_env, run};
-use crate::support::{Cluster, TIMEOUT, eventually};
+use crate::support::{Cluster, TIMEOUT, eventually, run_alone};
 
 /// Runs `dig` against a DNS server and returns its output.
 #[track_caller]
@@ -170,6 +170,8 @@ fn public_dns_serves_the_base_domain_and_refuses_private_names() {
 fn private_names_resolve_while_upstream_servers_do_not_answer() {
     require!("dig");
     require!(root);
+    // The flood takes a second of processor time, and `dig` can't wait longer than the upstream servers' timeout.
+    run_alone();
     let silent = UdpSocket::bind("127.0.0.1:0").unwrap();
     let cluster = Cluster::up_as_user(User::Root, &["--regions", "iad"]);
     let mut config =

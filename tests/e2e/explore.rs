@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use crate::support::cluster::{COMMAND_TIMEOUT, TestEnvironment, json_string};
 use crate::support::process::{ChildGuard, alive, pids_with_env, run, signal};
-use crate::support::{eventually, run_with_load};
+use crate::support::{eventually, run_alone, run_with_load};
 
 /// Two members, of which London takes over after 2 s of silence, and drops its writes when Virginia is back.
 const STANDBY: &str = "title = 'A standby takes over'
@@ -54,7 +54,8 @@ fn clusters(environment: &TestEnvironment) -> Vec<String> {
 fn plan_finds_what_a_failover_loses_and_each_report_says_so() {
     require!(root);
     require!("python3");
-    run_with_load();
+    // The search has six rounds. On a busy host each takes minutes, and makes too few writes to lose one reliably.
+    run_alone();
     let environment = TestEnvironment::new();
     let options = "--member-faults 6s --faults links,deploy --for 1s --repeats 1 --jobs 2 \
         --report a.xml --report a.html --report a.md";
