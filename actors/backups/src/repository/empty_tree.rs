@@ -1,6 +1,6 @@
 //! Keeps a file with the bytes of the empty tree from spoiling a repository.
 //!
-//! restic's format keeps blobs of data and of trees apart. `rustic_core` 0.13 has one set of ids for both while it
+//! restic's format keeps blobs of data and of trees apart. `rustic_core` 0.14 has one set of ids for both while it
 //! archives and while it prunes, so of two blobs with equal bytes it keeps only one. Other trees have a salt that apps
 //! do not know (see [`super::nodes`]), but the tree of an empty directory is always the same. So before the first
 //! file that needs them, these bytes are stored as data in an index of their own, which pruning never sees. No backup has to

@@ -171,8 +171,7 @@ impl Saving {
     ) -> Result<SnapshotFile, BackupError> {
         let Repository { backend, inner } = &self.repository;
         let parents = Vec::from_iter(self.parent.map(|id| id.to_hex().to_string()));
-        // In version 0.13, inodes are compared only if they are to be ignored. The tally would notice a change of that.
-        let parents = ParentOptions::default().force(parents.is_empty()).parents(parents).ignore_inode(true);
+        let parents = ParentOptions::default().force(parents.is_empty()).parents(parents);
         let options = BackupOptions::default().no_scan(true).parent_opts(parents);
         let root = Path::new("/").join(self.volume.file_name().unwrap_or_default());
         let (mut feed, source) = source::channel(Arc::clone(backend), self.repository.salt());
