@@ -12,6 +12,7 @@ mod install;
 mod support;
 
 mod example;
+mod plan;
 mod systems;
 
 use serde_json::Value;

@@ -15,6 +15,7 @@ pub(crate) mod postgres;
 pub(crate) mod process;
 pub(crate) mod registry;
 pub(crate) mod rig;
+pub(crate) mod search;
 pub(crate) mod servers;
 pub(crate) mod streams_app;
 pub(crate) mod tls;
