@@ -257,7 +257,8 @@ mod scenario_of_the_library_survives {
     }
 
     fn assert_survives(test: &str) {
-        run_with_load();
+        // A scenario sends at a fixed rate. On a full host its requests queue until they time out.
+        crate::support::run_beside_one_other();
         let environment = TestEnvironment::new();
         let name = test.replace('_', "-");
         let result = run(environment.command().args(["chaos", "run", &name, "--seed", "1"]), COMMAND_TIMEOUT);

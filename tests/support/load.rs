@@ -67,10 +67,11 @@ pub(crate) fn run_with_load() {
     assert!(take(LOAD) >= LOAD, "the test has already begun");
 }
 
-/// Takes half of the host, for a search with several clusters. Only `cargo test` runs such tests.
+/// Takes half of the host, for a search with several clusters or a scenario whose load must not queue.
 #[track_caller]
 pub(crate) fn run_beside_one_other() {
-    assert_eq!(take(ALL / 2), ALL / 2, "the test has already begun");
+    expect_nextest_group(&["half", "alone"]);
+    assert!(take(ALL / 2) >= ALL / 2, "the test has already begun");
 }
 
 /// Waits for the shares that the tests of this binary usually need.
