@@ -260,7 +260,11 @@ fn forged_sources_and_other_organizations_are_dropped_on_each_path(user: User) {
 
 /// Lets the Machines with this role accept connections only at port 7001.
 fn add_policy(server: &Server, role: &str) -> Value {
-    let rule = json!({"direction": "ingress", "ports": [{"protocol": "tcp", "port": 7001}]});
+    add_policy_for("ingress", server, role)
+}
+
+fn add_policy_for(direction: &str, server: &Server, role: &str) -> Value {
+    let rule = json!({"direction": direction, "ports": [{"protocol": "tcp", "port": 7001}]});
     let policy = json!({"name": role, "selector": {"metadata": {"role": role}}, "rules": [rule]});
     server.call("POST", "/v1/apps/box/network_policies", &policy)
 }
@@ -291,6 +295,30 @@ fn policy_applies_when_its_call_returns_on_each_path(user: User) {
         server.call("DELETE", &url, &json!({}));
         assert_eq!(web.call(&server, &db, 7000, ""), "echo", "{path:?}");
         assert_eq!(web.call(&server, &late, 7000, ""), "ConnectionRefusedError", "{path:?}");
+    }
+}
+
+#[test]
+fn client_that_waits_for_an_answer_is_reset_by_a_new_policy_of_either_end() {
+    require!(root);
+    for path in [Path::Kernel, Path::Node] {
+        let server = path.start(User::Root);
+        let [db, web] = ["db", "web"].map(|name| Machine::start(&server, "box", name, None));
+        path.wait_for(&server, 2);
+
+        for (held, direction, role) in [(1, "ingress", "db"), (2, "egress", "web")] {
+            std::thread::scope(|scope| {
+                let client = scope.spawn(|| web.call(&server, &db, 7003, ""));
+                server.wait_for("db holds an answer", held);
+
+                let policy = add_policy_for(direction, &server, role);
+                db.send(&server, db.address, &db, "answer now");
+
+                assert_eq!(client.join().unwrap(), "ConnectionResetError", "{path:?}, {direction}");
+                let url = format!("/v1/apps/box/network_policies/{}", json_string(&policy["id"]));
+                server.call("DELETE", &url, &json!({}));
+            });
+        }
     }
 }
 

@@ -16,6 +16,7 @@ use skein_model::policy::{Direction, PacketFilter, RuleRef, Transport};
 use skein_model::sixpn::PrivateAddress;
 
 use crate::packets::filter::{PacketKind, classify, is_probably_client};
+use crate::packets::reply;
 
 /// The maximum number of connections whose direction is remembered, about 100 bytes each. The one unused for
 /// longest is forgotten first.
@@ -106,6 +107,23 @@ impl Policies {
         self.permits_packet(machine, from, bytes, false)
     }
 
+    /// The reset for the receiver of a TCP segment that the policies of `machine` have denied. Without it, a client
+    /// would wait forever for a denied response. `direction` is that of the segment.
+    ///
+    /// A reset carries numbers that the sender chose, so there is one only where the sender may open a connection too.
+    pub(crate) fn reset_for_receiver(
+        &self,
+        machine: PrivateAddress,
+        direction: Direction,
+        bytes: &[u8],
+    ) -> Option<Vec<u8>> {
+        let PacketKind::Flow { protocol: Transport::Tcp, target, begins: false, .. } = classify(bytes) else {
+            return None;
+        };
+        let denial = self.filters.load().get(&machine)?.denies(direction, Some((Transport::Tcp, target)));
+        if denial.is_some() { None } else { reply::reset_instead(bytes) }
+    }
+
     fn permits(&self, machine: PrivateAddress, direction: Direction, port: Option<(Transport, u16)>) -> bool {
         let filters = self.filters.load();
         let denied_by = filters.get(&machine).and_then(|filter| filter.denies(direction, port));
@@ -193,7 +211,6 @@ mod tests {
     use skein_model::{NetworkId, NodeNumber};
 
     use super::*;
-    use crate::packets::reply;
 
     fn machine(number: u32) -> PrivateAddress {
         PrivateAddress { network: NetworkId(1), node: NodeNumber(1), number }
@@ -247,6 +264,21 @@ mod tests {
         assert!(receives(40_000, 53) && !receives(40_000, 54));
         assert!(sends(40_000, 5_432) && receives(5_432, 40_000));
         assert!(policies.permits_opening(machine(1), Some((Transport::Tcp, 22))));
+    }
+
+    #[test]
+    fn reset_replaces_a_denied_segment_only_in_a_direction_that_is_open() {
+        let at = |number, port| (machine(number).address(), port).into();
+        let sent = reply::stray_segment(at(1, 5_432), at(2, 40_000), 7).unwrap();
+        let received = reply::stray_segment(at(2, 5_432), at(1, 40_000), 7).unwrap();
+        let resets = |closed| {
+            let policies = policies(closed, 53);
+            [(Direction::Egress, &sent), (Direction::Ingress, &received)]
+                .map(|(direction, bytes)| policies.reset_for_receiver(machine(1), direction, bytes).is_some())
+        };
+
+        assert_eq!(resets(Direction::Ingress), [true, false]);
+        assert_eq!(resets(Direction::Egress), [false, true]);
     }
 
     #[test]

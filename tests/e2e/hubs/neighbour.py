@@ -1,6 +1,7 @@
 """A Machine that echoes TCP, notes the datagrams that it gets, and keeps one connection busy if PEER is not empty.
 
-The test defines `note`, `NAME` and `PEER` before this text. Port 7001 is bound to the device eth0.
+The test defines `note`, `NAME` and `PEER` before this text. Port 7001 is bound to the device eth0. Port 7003 holds
+its answer back until the next datagram arrives.
 """
 
 import os
@@ -13,6 +14,7 @@ from collections.abc import Callable
 report: Callable[[str], None] = globals()["note"]
 name: str = globals()["NAME"]
 peer: str = globals()["PEER"]
+has_datagram = threading.Event()
 
 
 def echo(connection: socket.socket) -> None:
@@ -21,13 +23,24 @@ def echo(connection: socket.socket) -> None:
             connection.sendall(received)
 
 
-def serve(port: int, device: bytes) -> None:
+def echo_later(connection: socket.socket) -> None:
+    with connection:
+        question = connection.recv(65536)
+        # Acknowledge it now, so that the client has nothing to repeat.
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK, 1)
+        has_datagram.clear()
+        report(f"{name} holds an answer")
+        has_datagram.wait()
+        connection.sendall(question)
+
+
+def serve(port: int, device: bytes, handle: Callable[[socket.socket], None] = echo) -> None:
     listener = socket.socket(socket.AF_INET6)
     listener.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, device)
     listener.bind(("::", port))
     listener.listen()
     while True:
-        threading.Thread(target=echo, args=(listener.accept()[0],)).start()
+        threading.Thread(target=handle, args=(listener.accept()[0],)).start()
 
 
 def note_datagrams() -> None:
@@ -37,6 +50,7 @@ def note_datagrams() -> None:
     report(f"{name} listens")
     while True:
         text, [(_, _, limit)], _, _ = receiver.recvmsg(100, 100)
+        has_datagram.set()
         report(f"{name} got {text.decode()}")
         report(f"{text.decode()} had hop limit {int.from_bytes(limit, sys.byteorder)}")
 
@@ -56,6 +70,7 @@ def talk() -> None:
 
 threading.Thread(target=serve, args=(7000, b"")).start()
 threading.Thread(target=serve, args=(7001, b"eth0")).start()
+threading.Thread(target=serve, args=(7003, b"", echo_later)).start()
 threading.Thread(target=note_datagrams).start()
 if peer:
     talk()

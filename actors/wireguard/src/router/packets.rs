@@ -5,7 +5,7 @@ use std::sync::PoisonError;
 
 use skein_clock as clock;
 use skein_cluster::interface::TcpFrame;
-use skein_model::policy::Transport;
+use skein_model::policy::{Direction, Transport};
 use skein_model::sixpn::PrivateAddress;
 use skein_model::{NodeNumber, sixpn};
 
@@ -125,6 +125,7 @@ impl Inner {
             };
         }
         if !self.permits(from, action, bytes) {
+            self.reset_instead_of_sending(from, action, bytes);
             return self.deny(from, bytes);
         }
         match action {
@@ -187,9 +188,34 @@ impl Inner {
         bytes: &[u8],
         pass: impl FnOnce() -> Outcome,
     ) -> Outcome {
-        let is_denied = !self.permits(from, action, bytes)
-            || matches!(action, PacketAction::Here { to, .. } if !self.policies.permits_received(to, from, bytes));
-        if is_denied { self.answer(from, reply::reset_offloaded(bytes), Outcome::Denied) } else { pass() }
+        if !self.permits(from, action, bytes) {
+            self.reset_instead_of_sending(from, action, bytes);
+        } else if let PacketAction::Here { to, .. } = action
+            && !self.policies.permits_received(to, from, bytes)
+        {
+            self.reset_instead_of_delivering(to, bytes);
+        } else {
+            return pass();
+        }
+        self.answer(from, reply::reset_offloaded(bytes), Outcome::Denied)
+    }
+
+    /// Ends a connection at the receiver of a segment that the policies of its sender deny.
+    fn reset_instead_of_sending(&self, from: PrivateAddress, action: PacketAction, bytes: &[u8]) {
+        let Some(reset) = self.policies.reset_for_receiver(from, Direction::Egress, bytes) else { return };
+        // Connections to anything else are flows of this node, which end when a policy denies them.
+        if let PacketAction::Here { to, .. } = action {
+            self.deliver(from, to, &reset);
+        } else if let PacketAction::Node(node) = action {
+            self.delivery.send(node, &reset);
+        }
+    }
+
+    /// Ends a connection at the receiver of a segment that the policies of this receiver deny.
+    fn reset_instead_of_delivering(&self, to: PrivateAddress, bytes: &[u8]) {
+        if let Some(reset) = self.policies.reset_for_receiver(to, Direction::Ingress, bytes) {
+            self.delivery.deliver(to, &reset);
+        }
     }
 
     /// Whether the policies of a Machine permit a packet that it sends. They do not apply to DNS and to the
@@ -264,6 +290,7 @@ impl Inner {
     /// this node answers and connects to its process.
     pub(super) fn deliver(&self, from: PrivateAddress, to: PrivateAddress, bytes: &[u8]) -> Outcome {
         if !self.policies.permits_received(to, from, bytes) {
+            self.reset_instead_of_delivering(to, bytes);
             // The reset comes from the Machine's address, so other nodes accept it.
             return self.answer(from, reply::reset(bytes), Outcome::Denied);
         }
