@@ -180,6 +180,8 @@ fn first_command_serves_the_sample_app_and_the_transcript_after_it_is_true() {
 fn explore_finds_the_lost_write_as_shown() {
     require!(root);
     require!("psql");
+    // On a busy host, a run with one short fault makes too few writes to lose one, so the search does not shrink.
+    crate::support::run_alone();
     let mut terminal = Terminal::open();
     let set_path = transcript("## Launch, break, see why").remove(0);
     assert_eq!(terminal.enter(&set_path), 0);
