@@ -37,5 +37,6 @@ mod slow;
 mod slow_link;
 mod snapshot;
 mod traces;
+mod transcript;
 mod websockets;
 mod wireguard;

@@ -10,9 +10,12 @@ mod install;
 #[macro_use]
 #[path = "../support/mod.rs"]
 mod support;
+#[path = "../acceptance/transcript.rs"]
+mod transcript;
 
 mod example;
 mod plan;
+mod readme;
 mod systems;
 
 use serde_json::Value;
