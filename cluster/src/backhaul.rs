@@ -423,6 +423,10 @@ impl Backhaul {
         Arc::clone(&self.0.proximity)
     }
 
+    pub fn is_connected(&self, peer: NodeNumber) -> bool {
+        self.0.peers.load().get(&peer).is_some_and(|peer| peer.is_connected())
+    }
+
     /// `None` while there is no connection.
     pub fn traffic(&self, peer: NodeNumber) -> Option<LinkTraffic> {
         self.0.peers.load().get(&peer)?.traffic()

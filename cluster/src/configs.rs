@@ -1,10 +1,12 @@
 //! Fetches the configurations of Machines for the cluster view. Gossip carries only the hash of a
 //! configuration; the JSON comes from an owner: a node, possibly this one, that has a Machine with this
-//! configuration.
+//! configuration. In a large cluster, another node of the owner's region may pass it on.
 //!
 //! Every configuration that is missing in the cluster view is requested until the cluster view has it: one
 //! request per hash and at most [`MAX_IN_FLIGHT`] requests at a time, with exponential backoff unless a
 //! live owner has not been tried yet. An answer is used only if its hash matches.
+
+mod sources;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -22,6 +24,7 @@ use tokio::task::{self, AbortHandle, JoinSet};
 use tokio::time::{self, Instant};
 use tokio_util::sync::CancellationToken;
 
+use self::sources::Sources;
 use crate::BoxFuture;
 use crate::published_view::ClusterViewReader;
 use skein_entropy::Entropy;
@@ -54,6 +57,9 @@ pub trait ConfigSource: Send + Sync + 'static {
         hash: ConfigHash,
         timeout: Duration,
     ) -> BoxFuture<'static, Option<Bytes>>;
+
+    /// Whether a request to this node can use a connection that is open already.
+    fn is_connected(&self, node: NodeNumber) -> bool;
 }
 
 /// Returns the hash of a configuration: the first 16 bytes of the SHA-256 of its canonical JSON.
@@ -61,6 +67,29 @@ pub fn hash_of(json: &[u8]) -> ConfigHash {
     let mut hash = [0; 16];
     hash.copy_from_slice(&digest(&SHA256, json).as_ref()[..16]);
     ConfigHash(hash)
+}
+
+/// Returns the canonical JSON of a configuration, and its hash.
+///
+/// # Errors
+/// If the configuration can't be written as JSON.
+pub fn canonical(config: &MachineConfig) -> serde_json::Result<(Bytes, ConfigHash)> {
+    let json = serde_json::to_vec(config)?;
+    let hash = hash_of(&json);
+    Ok((json.into(), hash))
+}
+
+/// Returns the JSON of a configuration for a node that has asked this one, although this one is no owner. Only the nodes
+/// of a large cluster do that on purpose. The answer waits for this node's own request, as long as the other node waits.
+pub async fn pass_on(reader: &ClusterViewReader, hash: ConfigHash) -> Option<Bytes> {
+    if !reader.load().cluster_store.is_large_cluster() {
+        return None;
+    }
+    let deadline = Instant::now() + FIRST_TIMEOUT;
+    let config = reader.until(deadline, |cluster_view| cluster_view.configs.get(&hash).cloned()).await?;
+    let (json, own_hash) = canonical(&config).ok()?;
+    // Another version of Skein may have written it differently. The other node then asks an owner.
+    (own_hash == hash).then_some(json)
 }
 
 /// Why an answer is not the requested configuration. The node that answered caused it.
@@ -191,8 +220,9 @@ pub struct Outputs {
     pub cache: mpsc::Sender<(ConfigHash, Bytes)>,
 }
 
-/// Requests missing configurations until cancelled.
+/// Requests the configurations that the node `own` lacks, until cancelled.
 pub async fn run(
+    own: NodeNumber,
     reader: ClusterViewReader,
     source: Arc<dyn ConfigSource>,
     outputs: Outputs,
@@ -206,7 +236,7 @@ pub async fn run(
     let mut requests: HashMap<task::Id, (ConfigHash, NodeNumber)> = HashMap::new();
     loop {
         let now = Instant::now();
-        let missing = missing_by_hash(&reader.load());
+        let missing = missing_with_sources(&reader.load(), own, source.as_ref());
         progress::pending((!missing.is_empty()).then(|| format!("fetch {} configurations", missing.len())));
         if missing.is_empty() {
             progress::succeeded();
@@ -291,6 +321,22 @@ pub fn missing_by_hash(cluster_view: &ClusterView) -> BTreeMap<ConfigHash, Vec<(
     for (hash, node) in cluster_view.missing_configs() {
         let alive = cluster_view.nodes.get(&node).is_some_and(|view| view.alive);
         missing.entry(hash).or_default().push((node, alive));
+    }
+    missing
+}
+
+/// Returns the missing configurations, each with the nodes to ask in their order.
+fn missing_with_sources(
+    cluster_view: &ClusterView,
+    own: NodeNumber,
+    source: &dyn ConfigSource,
+) -> BTreeMap<ConfigHash, Vec<(NodeNumber, bool)>> {
+    let mut missing = missing_by_hash(cluster_view);
+    if !missing.is_empty() {
+        let sources = Sources::new(cluster_view, own, |node| source.is_connected(node));
+        for nodes in missing.values_mut() {
+            *nodes = sources.in_order(nodes);
+        }
     }
     missing
 }

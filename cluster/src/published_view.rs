@@ -6,6 +6,7 @@ use std::sync::Arc;
 use arc_swap::ArcSwap;
 use skein_model::cluster_view::ClusterView;
 use tokio::sync::watch;
+use tokio::time::{self, Instant};
 
 /// Loads the current cluster view.
 #[derive(Debug, Clone)]
@@ -48,5 +49,16 @@ impl ClusterViewReader {
     /// Watches the cluster view's version. Use it to wait for changes, not for each request.
     pub fn watch(&self) -> watch::Receiver<u64> {
         self.version.clone()
+    }
+
+    /// Returns the first result of `find` for the current or a later cluster view; `None` at the deadline.
+    pub async fn until<T>(&self, deadline: Instant, find: impl Fn(&ClusterView) -> Option<T>) -> Option<T> {
+        let mut versions = self.watch();
+        loop {
+            if let Some(found) = find(&self.load()) {
+                return Some(found);
+            }
+            time::timeout_at(deadline, versions.changed()).await.ok()?.ok()?;
+        }
     }
 }

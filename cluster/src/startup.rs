@@ -66,7 +66,7 @@ pub async fn until_complete(
     deadline: Instant,
 ) -> Result<(), Incomplete> {
     let joined = |cluster_view: &ClusterView| cluster_view.cluster_store.node(own).is_some().then_some(());
-    until(reader, deadline, joined).await.ok_or(Incomplete::ClusterStore)?;
+    reader.until(deadline, joined).await.ok_or(Incomplete::ClusterStore)?;
     let mut queried = BTreeSet::from([own]);
     let mut live = BTreeSet::from([own]);
     loop {
@@ -87,7 +87,7 @@ pub async fn until_complete(
     let still_missing =
         |cluster_view: &ClusterView| missing(cluster_view, &live).intersection(&awaited).count();
     let arrived =
-        until(reader, deadline, |cluster_view| (still_missing(cluster_view) == 0).then_some(())).await;
+        reader.until(deadline, |cluster_view| (still_missing(cluster_view) == 0).then_some(())).await;
     arrived.ok_or_else(|| Incomplete::Configurations(still_missing(&reader.load())))
 }
 
@@ -148,21 +148,6 @@ async fn versions(
 fn missing(cluster_view: &ClusterView, nodes: &BTreeSet<NodeNumber>) -> BTreeSet<ConfigHash> {
     let missing = cluster_view.missing_configs().into_iter();
     missing.filter(|(_, node)| nodes.contains(node)).map(|(hash, _)| hash).collect()
-}
-
-/// Returns the first result of `find` for the current or a later cluster view; `None` at the deadline.
-async fn until<T>(
-    reader: &ClusterViewReader,
-    deadline: Instant,
-    find: impl Fn(&ClusterView) -> Option<T>,
-) -> Option<T> {
-    let mut versions = reader.watch();
-    loop {
-        if let Some(found) = find(&reader.load()) {
-            return Some(found);
-        }
-        time::timeout_at(deadline, versions.changed()).await.ok()?.ok()?;
-    }
 }
 
 #[cfg(test)]

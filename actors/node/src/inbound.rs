@@ -5,9 +5,9 @@ use axum::body::Body;
 use bytes::Bytes;
 use http::{HeaderName, HeaderValue, Request};
 use skein_clock as clock;
-use skein_cluster::BoxFuture;
 use skein_cluster::backhaul::{FrameStream, Inbound};
 use skein_cluster::barrier::{self, Fetcher};
+use skein_cluster::{BoxFuture, configs};
 use skein_model::facts::NEWEST_LEVEL;
 use skein_model::id::InvalidId;
 use skein_model::wire::{ApiAnswer, ApiCall, OpenTerminal, Outbound, OutboundDatagrams, Preamble, Query};
@@ -48,7 +48,10 @@ impl Inbound for NodeInbound {
         Box::pin(async move {
             match query {
                 Query::Api(call) => this.api(call).await,
-                Query::Config(hash) => Ok(this.node.machines.config_json(hash).unwrap_or_default()),
+                Query::Config(hash) => match this.node.machines.config_json(hash) {
+                    Some(json) => Ok(json),
+                    None => Ok(configs::pass_on(&this.node.reader, hash).await.unwrap_or_default()),
+                },
                 Query::ClusterStore(message) => this.node.cluster_store.handle(peer, message.into()).await,
                 Query::Version => {
                     let versions =

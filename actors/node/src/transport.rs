@@ -76,4 +76,8 @@ impl ConfigSource for ConfigFetcher {
             }
         })
     }
+
+    fn is_connected(&self, node: NodeNumber) -> bool {
+        self.backhaul.is_connected(node)
+    }
 }

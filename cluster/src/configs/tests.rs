@@ -3,6 +3,7 @@ use std::sync::Mutex;
 
 use proptest::prelude::*;
 use skein_model::cluster_view::{Changes, NodeFacts, fold};
+use skein_model::facts::{Command, NEWEST_LEVEL};
 use skein_model::record::MachineRecord;
 use skein_testing as testing;
 
@@ -10,11 +11,15 @@ use super::*;
 use crate::gossip::net::{node, record};
 use crate::published_view::{self, ClusterViewPublisher};
 
+/// The node that fetches. It is in the region of the nodes 5, 10, 15 and so on.
+const OWN: NodeNumber = NodeNumber(30);
+
 /// Returns the prepared answers of each node in order, then no answers.
 #[derive(Default)]
 struct Script {
     answers: Mutex<BTreeMap<NodeNumber, VecDeque<Option<Bytes>>>>,
     requests: Mutex<Vec<(NodeNumber, ConfigHash)>>,
+    connected: Mutex<Vec<u32>>,
 }
 
 impl ConfigSource for Script {
@@ -23,6 +28,10 @@ impl ConfigSource for Script {
         assert_ne!(node, NodeNumber(13), "node 13 panics");
         let answer = self.answers.lock().unwrap().entry(node).or_default().pop_front().flatten();
         Box::pin(async move { answer })
+    }
+
+    fn is_connected(&self, node: NodeNumber) -> bool {
+        self.connected.lock().unwrap().contains(&node.0)
     }
 }
 
@@ -51,14 +60,14 @@ fn start(
     let counters = Arc::new(ConfigCounters::default());
     let mut tasks = JoinSet::new();
     let source: Arc<dyn ConfigSource> = Arc::clone(source) as Arc<_>;
-    tasks.spawn(run(reader, source, outputs, Arc::clone(&counters), CancellationToken::new()));
+    tasks.spawn(run(OWN, reader, source, outputs, Arc::clone(&counters), CancellationToken::new()));
     (tasks, publisher, fetched, counters)
 }
 
 fn script(answers: &[(u32, &[Option<Bytes>])]) -> Arc<Script> {
     let answers =
         answers.iter().map(|(node, answers)| (NodeNumber(*node), answers.iter().cloned().collect()));
-    Arc::new(Script { answers: Mutex::new(answers.collect()), requests: Mutex::default() })
+    Arc::new(Script { answers: Mutex::new(answers.collect()), ..Script::default() })
 }
 
 #[tokio::test(start_paused = true)]
@@ -171,6 +180,10 @@ async fn request_to_an_owner_that_has_died_does_not_delay_a_live_one() {
                 if node.0 == 2 { Some(json("skein/hello")) } else { std::future::pending().await }
             })
         }
+
+        fn is_connected(&self, _: NodeNumber) -> bool {
+            true
+        }
     }
     let hash = hash_of(&json("skein/hello"));
     let (_tasks, publisher, mut fetched, _) =
@@ -222,6 +235,10 @@ impl ConfigSource for SlowLink {
             Some(json)
         })
     }
+
+    fn is_connected(&self, _: NodeNumber) -> bool {
+        true
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -231,4 +248,104 @@ async fn configuration_arrives_although_it_takes_longer_than_the_first_timeout()
     let (_tasks, _publisher, mut fetched, _) =
         start(cluster_view_using(&[(1, true)], hash), &Arc::new(SlowLink(good)));
     assert_eq!(time::timeout(Duration::from_secs(600), fetched.recv()).await.unwrap().unwrap().0, hash);
+}
+
+/// The nodes of [`large_cluster_using`].
+const NODES: u32 = 40;
+
+/// A large cluster of live nodes, in which `owners` have a Machine with this configuration. Two nodes are in the same
+/// region if their numbers differ by a multiple of five.
+fn large_cluster_using(owners: &[u32], hash: ConfigHash) -> ClusterView {
+    let setup = [
+        Command::CreateJoinToken { token: testing::join_token([9; 32]) },
+        Command::RaiseLevel { level: NEWEST_LEVEL },
+    ];
+    let joins = (1..=NODES).map(|number| testing::add_node([9; 32], "iad", [number as u8; 32]));
+    let cluster_store = Arc::new(testing::state(setup.into_iter().chain(joins)));
+    assert!(cluster_store.is_large_cluster());
+
+    let facts = |number| {
+        let record = MachineRecord { config: hash, ..record(u64::from(number)) };
+        testing::facts(node(number), 1, owners.contains(&number).then_some(record))
+    };
+    let nodes = (1..=NODES).map(facts).collect();
+    fold(
+        &ClusterView::default(),
+        Changes { cluster_store: Some((1, cluster_store)), nodes, ..Changes::default() },
+    )
+}
+
+/// The first requests of [`OWN`] when no node answers.
+async fn asked(cluster_view: ClusterView, connected: &[u32]) -> Vec<u32> {
+    let script = Arc::new(Script { connected: Mutex::new(connected.to_vec()), ..Script::default() });
+    let _running = start(cluster_view, &script);
+    time::sleep(MIN_PAUSE / 2).await;
+    script.requests.lock().unwrap().iter().map(|(node, _)| node.0).collect()
+}
+
+#[tokio::test(start_paused = true)]
+async fn owner_asks_itself_first() {
+    let hash = ConfigHash([9; 16]);
+    assert_eq!(asked(cluster_view_using(&[(1, true), (2, true), (30, true)], hash), &[]).await, [30, 1, 2]);
+    assert_eq!(asked(large_cluster_using(&[1, 30], hash), &[1]).await, [30, 1]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn node_of_a_large_cluster_uses_its_connections_before_it_dials_an_owner() {
+    let using = |owners| large_cluster_using(owners, ConfigHash([9; 16]));
+    let neighbours = [25, 26, 27, 28, 29];
+
+    assert_eq!(asked(using(&[1]), &neighbours).await, [26, 1], "its neighbour in the owner's region");
+    assert_eq!(asked(using(&[1, 26]), &neighbours).await, [26, 1], "a neighbour that is an owner");
+    assert_eq!(asked(using(&[1, 29]), &neighbours).await, [29, 26, 1], "an owner before an intermediary");
+    assert_eq!(asked(using(&[1, 5]), &neighbours).await, [5, 1], "an owner in its own region");
+    assert_eq!(asked(using(&[1]), &[27]).await, [1], "no connection into the owner's region");
+}
+
+#[test]
+fn nodes_of_a_large_cluster_spread_over_the_owners() {
+    let hash = ConfigHash([9; 16]);
+    let cluster_view = large_cluster_using(&[1, 6, 11, 16], hash);
+    let mut requests: BTreeMap<NodeNumber, u32> = BTreeMap::new();
+    for own in 17..=NODES {
+        let missing = missing_with_sources(&cluster_view, NodeNumber(own), &Script::default());
+        *requests.entry(missing[&hash][0].0).or_default() += 1;
+    }
+    assert_eq!(Vec::from_iter(requests.into_values()), [6; 4]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn node_of_a_large_cluster_passes_a_configuration_on_once_it_has_it() {
+    let good = json("skein/hello");
+    let hash = hash_of(&good);
+    let before = large_cluster_using(&[1], hash);
+    let configs = vec![(hash, Arc::new(verify(hash, &good).unwrap()))];
+    let after = fold(&before, Changes { configs, ..Changes::default() });
+    let (publisher, reader) = published_view::channel(before);
+    assert_eq!(pass_on(&reader, hash).await, None, "it does not arrive");
+
+    let arrival = async {
+        time::sleep(FIRST_TIMEOUT / 2).await;
+        publisher.publish(after);
+    };
+    let (answer, ()) = tokio::join!(pass_on(&reader, hash), arrival);
+    assert_eq!(answer, Some(good));
+}
+
+#[tokio::test(start_paused = true)]
+async fn configuration_that_this_version_writes_differently_is_not_passed_on() {
+    let foreign = b"{ \"image\": \"skein/hello\" }";
+    let hash = hash_of(foreign);
+    let configs = vec![(hash, Arc::new(verify(hash, foreign).unwrap()))];
+    let cluster_view = fold(&large_cluster_using(&[1], hash), Changes { configs, ..Changes::default() });
+    assert_eq!(pass_on(&published_view::channel(cluster_view).1, hash).await, None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn node_of_a_small_cluster_says_at_once_that_it_is_no_owner() {
+    let hash = ConfigHash([9; 16]);
+    let (_publisher, reader) = published_view::channel(cluster_view_using(&[(1, true)], hash));
+    let before = Instant::now();
+    assert_eq!(pass_on(&reader, hash).await, None);
+    assert_eq!(before.elapsed(), Duration::ZERO);
 }

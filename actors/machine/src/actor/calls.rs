@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use ractor::ActorRef;
 use skein_clock as clock;
+use skein_cluster::configs::canonical;
 use skein_model::machine::{MachineConfig, MachineState};
 
 use super::metadata;
@@ -14,7 +15,6 @@ use crate::life::{Input, Refusal, Source};
 use crate::processes::commands::CommandRunner;
 use crate::run::Run;
 use crate::state::message::{Call, CallReply, Message, MetadataChanges};
-use crate::state::stored::canonical;
 
 impl LiveMachine {
     /// Carries out a call, and answers it once the result is stored. A refusal is answered at once.

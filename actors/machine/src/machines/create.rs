@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use skein_clock as clock;
 use skein_cluster::BoxFuture;
+use skein_cluster::configs::canonical;
 use skein_entropy::Entropy;
 use skein_model::machine::{MachineJson, MachineState};
 
@@ -13,7 +14,7 @@ use crate::config::privileged::Privileged;
 use crate::config::{Create, plan};
 use crate::error::MachineError;
 use crate::life::Desired;
-use crate::state::stored::{StoredMachine, TABLE, canonical};
+use crate::state::stored::{StoredMachine, TABLE};
 
 impl Machines {
     /// Creates a Machine and, unless `skip_launch` is set, starts it. The Machine is stored when this

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
+use skein_cluster::configs::canonical;
 use skein_model::machine::{MachineConfig, MachineState};
 use skein_model::{AppId, MachineId, VolumeId, codec};
 
@@ -11,7 +12,7 @@ use super::handle::Machines;
 use super::volumes;
 use crate::error::MachineError;
 use crate::life::Desired;
-use crate::state::stored::{StoredMachine, canonical};
+use crate::state::stored::StoredMachine;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExportedMachine {

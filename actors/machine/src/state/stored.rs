@@ -52,13 +52,6 @@ pub(crate) struct StoredMachine {
     pub(crate) adopt: Option<Adoptable>,
 }
 
-/// The canonical JSON of a configuration, and its hash.
-pub(crate) fn canonical(config: &MachineConfig) -> Result<(Bytes, ConfigHash), serde_json::Error> {
-    let json = serde_json::to_vec(config)?;
-    let hash = hash_of(&json);
-    Ok((json.into(), hash))
-}
-
 impl StoredMachine {
     pub(crate) fn row(&self) -> Result<Row, serde_json::Error> {
         let first = RowV1 {
@@ -168,7 +161,7 @@ impl MachineStatus {
 #[cfg(test)]
 pub(crate) fn sample(config: &str) -> StoredMachine {
     let config: MachineConfig = serde_json::from_str(config).unwrap();
-    let (config_json, hash) = canonical(&config).unwrap();
+    let (config_json, hash) = skein_cluster::configs::canonical(&config).unwrap();
     StoredMachine {
         id: MachineId::from_bits(1),
         app: AppId(ulid::Ulid(2)),

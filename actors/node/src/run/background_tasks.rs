@@ -133,7 +133,7 @@ pub(super) async fn start(
     let counters = Arc::new(ConfigCounters::default());
     supervised_task::add(root, "configurations", move |cancel| {
         let source = Arc::clone(&fetcher) as Arc<dyn configs::ConfigSource>;
-        configs::run(reader.clone(), source, outputs.clone(), Arc::clone(&counters), cancel)
+        configs::run(fetcher.own, reader.clone(), source, outputs.clone(), Arc::clone(&counters), cancel)
     })
     .await?;
     Ok(())
