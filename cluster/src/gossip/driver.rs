@@ -296,7 +296,9 @@ impl Driver<'_> {
         let is_starting = is_large && now - self.started < ACQUAINTANCE;
         // No request depends on a starting node without Machines, so relays are quick enough for its changes.
         let is_newcomer = is_starting && shared.with_own(|own| own.machines.is_empty());
-        let changed = version > self.pushed && (!is_large || (self.is_urgent && !is_newcomer));
+        // In a flood, all nodes relay all the time, and a push to every region would be most of this node's work.
+        let needs_push = self.is_urgent && !is_newcomer && !self.relay.is_in_flood(now);
+        let changed = version > self.pushed && (!is_large || needs_push);
         let is_paced = is_starting || (is_large && self.relay.is_held_back(now));
         self.relay.is_due |= learned || version > self.pushed;
         if (changed && !is_paced) || (self.relay.is_due && now >= self.relay.next) {
@@ -373,7 +375,12 @@ impl Driver<'_> {
             peer.is_dead |= silent.contains(&peer.number);
         }
 
-        for peer in push::peers_for_round(&peers, self.own(), silent, &mut self.rng) {
+        let mut chosen = push::peers_for_round(&peers, self.own(), silent.clone(), &mut self.rng);
+        if std::mem::take(&mut self.relay.replaces_regular_round) {
+            // A relay has carried the heartbeats to more live neighbours than this round would.
+            chosen.retain(|peer| silent.contains(peer));
+        }
+        for peer in chosen {
             self.exchange(chitchat, peer);
         }
         true

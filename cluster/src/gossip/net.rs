@@ -18,6 +18,8 @@ use super::{Gossip, GossipConfig, GossipTransport, Members, Membership as _};
 use crate::supervision::Tasks;
 
 const REGIONS: [&str; 5] = ["iad", "ams", "nrt", "syd", "gru"];
+/// The first bytes of the message that begins an exchange: chitchat's magic number, its version and the tag of `Syn`.
+const SYN_HEADER: [u8; 4] = [0x53, 0xb0, 0, 0];
 
 pub(crate) fn node(number: u32) -> NodeRecord {
     testing::node(number, REGIONS[number as usize % REGIONS.len()])
@@ -33,6 +35,7 @@ struct Topology {
     cut: BTreeSet<(NodeNumber, NodeNumber)>,
     loss: f64,
     rng: Seed,
+    exchanges: u64,
 }
 
 struct NetTransport {
@@ -45,6 +48,7 @@ impl GossipTransport for NetTransport {
         let Some(net) = self.net.upgrade() else { return };
         let receiver = {
             let mut state = net.state.lock().unwrap();
+            state.exchanges += u64::from(message.starts_with(&SYN_HEADER));
             let lost = state.loss > 0.0 && state.rng.fraction() < state.loss;
             let lost = lost || state.cut.contains(&(self.from, peer));
             if lost { None } else { state.nodes.get(&peer).cloned() }
@@ -57,7 +61,13 @@ impl GossipTransport for NetTransport {
 
 impl Net {
     pub(crate) fn new() -> Arc<Self> {
-        let state = Topology { nodes: BTreeMap::new(), cut: BTreeSet::new(), loss: 0.0, rng: Seed::new(1) };
+        let state = Topology {
+            nodes: BTreeMap::new(),
+            cut: BTreeSet::new(),
+            loss: 0.0,
+            rng: Seed::new(1),
+            exchanges: 0,
+        };
         Arc::new(Self { state: Mutex::new(state) })
     }
 
@@ -100,6 +110,11 @@ impl Net {
         let a = NodeNumber(a);
         let b = NodeNumber(b);
         self.state.lock().unwrap().cut.retain(|pair| ![(a, b), (b, a)].contains(pair));
+    }
+
+    /// The number of exchanges that all nodes have begun.
+    pub(crate) fn exchanges(&self) -> u64 {
+        self.state.lock().unwrap().exchanges
     }
 
     /// Sets the fraction of messages that are lost.

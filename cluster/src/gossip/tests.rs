@@ -1,5 +1,6 @@
 //! Tests of several nodes on an in-memory network. Most tests use virtual time.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -176,11 +177,7 @@ async fn node_of_a_large_cluster_pushes_a_flood_of_own_changes_in_batches() {
     const NODES: u32 = 26;
     const CHANGES: u64 = 100;
     let net = Net::new();
-    let nodes = net.cluster(NODES, TICK);
-    nodes.iter().for_each(|gossip| gossip.set_large(true));
-    until_formed(&nodes, NODES).await;
-    assert_holds(&nodes[0], Duration::from_secs(5), "the start ends", |members| is_alive(members, NODES))
-        .await;
+    let nodes = quiet_large_cluster(&net, NODES).await;
     let pushes_for = async |ids: std::ops::Range<u64>| {
         let before = nodes[0].counters().pushes;
         let mut changes = tokio::time::interval(Duration::from_millis(30));
@@ -198,6 +195,83 @@ async fn node_of_a_large_cluster_pushes_a_flood_of_own_changes_in_batches() {
     let for_flood = pushes_for(1..1 + CHANGES).await;
 
     assert!(for_flood < for_one * CHANGES / 4, "{for_flood} pushes, and {for_one} for one change");
+}
+
+/// Starts a large cluster, and waits until it is quiet.
+async fn quiet_large_cluster(net: &Arc<Net>, count: u32) -> Vec<Gossip> {
+    let nodes = net.cluster(count, TICK);
+    nodes.iter().for_each(|gossip| gossip.set_large(true));
+    until_formed(&nodes, count).await;
+    assert_holds(&nodes[0], Duration::from_secs(5), "the start ends", |members| is_alive(members, count))
+        .await;
+    nodes
+}
+
+/// Changes a Machine of each node four times a second, and never returns.
+async fn flood(nodes: &[Gossip]) {
+    let mut changes = tokio::time::interval(Duration::from_millis(250));
+    for id in 1_000..=u64::MAX {
+        changes.tick().await;
+        for gossip in nodes {
+            gossip.remove_machine(machine(id - 1));
+            gossip.set_machine(&record(id)).unwrap();
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn flood_in_a_large_cluster_is_only_relayed_and_a_later_change_is_pushed_again() {
+    const NODES: u32 = 26;
+    let net = Net::new();
+    let nodes = quiet_large_cluster(&net, NODES).await;
+    let all_alive = |members: &Members| (1..=NODES).all(|number| is_alive(members, number));
+    let sum = |read: fn(GossipCounters) -> u64| nodes.iter().map(|node| read(node.counters())).sum::<u64>();
+    let pushes = || sum(|counters| counters.pushes);
+
+    let during_flood = async {
+        assert_holds(&nodes[0], Duration::from_secs(2), "all alive in the burst", all_alive).await;
+        let before = (pushes(), net.exchanges(), sum(|counters| counters.relays));
+        nodes[0].set_machine(&record(5)).unwrap();
+        // Longer than a silent node counts as alive.
+        assert_holds(&nodes[1], Duration::from_secs(10), "all alive in the flood", all_alive).await;
+        assert_eq!(pushes(), before.0);
+        let (exchanges, relays) = (net.exchanges() - before.1, sum(|counters| counters.relays) - before.2);
+        // Regular rounds would add two exchanges for each node and second.
+        assert!(exchanges.abs_diff(relays) < u64::from(NODES) * 5, "{exchanges} exchanges, {relays} relays");
+        assert!(nodes.iter().all(|gossip| has_machine(&gossip.members().borrow(), 1, 5)));
+    };
+    tokio::select! {
+        () = flood(&nodes) => unreachable!(),
+        () = during_flood => {}
+    }
+
+    assert_holds(&nodes[0], Duration::from_secs(5), "all alive after the flood", all_alive).await;
+    let before = pushes();
+    nodes[0].set_machine(&record(6)).unwrap();
+    until(&nodes[1], "the Machine", |members| has_machine(members, 1, 6)).await;
+    assert!(pushes() > before);
+}
+
+#[tokio::test(start_paused = true)]
+async fn nodes_of_a_large_cluster_notice_a_partition_and_its_end_during_a_flood() {
+    const NODES: u32 = 26;
+    let net = Net::new();
+    let nodes = quiet_large_cluster(&net, NODES).await;
+    let links = || (1..=NODES / 2).flat_map(|a| (NODES / 2 + 1..=NODES).map(move |b| (a, b)));
+    let alive = |members: &Members| (1..=NODES).filter(|number| is_alive(members, *number)).count() as u32;
+
+    let partition = async {
+        links().for_each(|(a, b)| net.cut_link(a, b));
+        for gossip in &nodes {
+            until(gossip, "the other half is dead", |members| alive(members) == NODES / 2).await;
+        }
+        links().for_each(|(a, b)| net.restore_link(a, b));
+        until_formed(&nodes, NODES).await;
+    };
+    tokio::select! {
+        () = flood(&nodes) => unreachable!(),
+        () = partition => {}
+    }
 }
 
 #[tokio::test(start_paused = true)]
