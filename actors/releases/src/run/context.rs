@@ -177,22 +177,7 @@ impl<F: Fleet> Run<F> {
                 .await
                 .is_ok_and(|nodes| !nodes.iter().any(|known| known.name == *node && known.is_alive))
         };
-        let until_away = async {
-            let mut seen_at = Instant::now();
-            loop {
-                if !is_away().await {
-                    seen_at = Instant::now();
-                } else if seen_at.elapsed() >= patience {
-                    return;
-                }
-                sleep(RETRY_PAUSE).await;
-            }
-        };
-        tokio::select! {
-            biased;
-            () = until_away => Err(RolloutError::NodeAway(node.clone())),
-            result = Box::pin(work) => result,
-        }
+        until_away(is_away, patience, work).await.unwrap_or_else(|| Err(RolloutError::NodeAway(node.clone())))
     }
 
     /// Waits until all live edges know the changes so far. One that is slow must not stop a release.
@@ -228,6 +213,38 @@ impl<F: Fleet> Run<F> {
     }
 }
 
+/// Returns the result of `work`, or `None` once its node has been away for `patience`.
+async fn until_away<T, A: Future<Output = bool>>(
+    is_away: impl Fn() -> A,
+    patience: Duration,
+    work: impl Future<Output = Result<T, RolloutError>>,
+) -> Option<Result<T, RolloutError>> {
+    let absence = async {
+        let mut seen_at = Instant::now();
+        loop {
+            if !is_away().await {
+                seen_at = Instant::now();
+            } else if seen_at.elapsed() >= patience {
+                return;
+            }
+            sleep(RETRY_PAUSE).await;
+        }
+    };
+    let result = tokio::select! {
+        biased;
+        () = absence => return None,
+        result = Box::pin(work) => result,
+    };
+
+    // A death also ends the repetitions of a call, which may be before the next look at the node.
+    let had_no_answer = matches!(
+        result,
+        Err(RolloutError::Fleet(FleetError::Unavailable(_))
+            | RolloutError::Step { error: FleetError::Unavailable(_), .. })
+    );
+    if had_no_answer && patience.is_zero() && is_away().await { None } else { Some(result) }
+}
+
 /// Whether a node that has not answered for [`RETRY_TIME`] gets more time. On the busy host of a large testbed some node is
 /// likely to be that slow, and it must not undo the work on all others.
 fn is_worth_waiting_for(node: &NodeName, nodes: &[KnownNode], waited: Duration) -> bool {
@@ -250,7 +267,31 @@ pub(crate) async fn retry<T, R: Reply<T>>(call: impl Fn() -> R) -> Result<T, Fle
 
 #[cfg(test)]
 mod tests {
+    use std::cell::Cell;
+
     use super::*;
+
+    /// The result of work that fails with `error`, while its node dies or not.
+    async fn after_failure(error: RolloutError, dies: bool) -> Option<Result<(), RolloutError>> {
+        let is_dead = Cell::new(false);
+        let work = async {
+            is_dead.set(dies);
+            Err(error)
+        };
+        until_away(|| async { is_dead.get() }, Duration::ZERO, work).await
+    }
+
+    #[tokio::test]
+    async fn call_that_ends_with_the_death_of_its_node_is_no_failure_of_the_release() {
+        let silence = || FleetError::Unavailable("iad-1 does not answer".into());
+        let in_step = RolloutError::Step { step: "make a Machine".into(), error: silence() };
+        let refusal = FleetError::Refused("no room".into());
+
+        assert!(after_failure(silence().into(), true).await.is_none());
+        assert!(after_failure(in_step, true).await.is_none());
+        assert!(matches!(after_failure(silence().into(), false).await, Some(Err(_))));
+        assert!(matches!(after_failure(refusal.into(), true).await, Some(Err(_))));
+    }
 
     #[test]
     fn only_a_live_node_of_a_large_cluster_gets_more_time_and_not_for_ever() {
