@@ -9,6 +9,10 @@ use std::collections::BTreeSet;
 use skein_model::cluster_view::ClusterView;
 use skein_model::{NodeNumber, RegionCode};
 
+/// How many nodes of its own region a node asks before it dials an owner in another region. An owner that is only slow
+/// makes all first requests fail, and must not get all handshakes then.
+const FURTHER_INTERMEDIARIES: usize = 8;
+
 /// A node that can be asked, and whether it is alive.
 type Source = (NodeNumber, bool);
 
@@ -42,23 +46,28 @@ impl<'a> Sources<'a> {
 
         // Nodes begin with different owners. Otherwise all that one owner has not answered would turn to the same next one.
         sources.rotate_left(self.own.0 as usize % owners.len().max(1));
-        sources.extend(self.intermediary(owners, connected).map(|node| (node, true)));
-        let own_region = self.region_of(self.own);
-        sources.sort_by_key(|(node, _)| {
-            (*node != self.own, !connected.contains(node), self.region_of(*node) != own_region)
-        });
+        sources.sort_by_key(|(node, _)| self.region_of(*node) != self.region_of(self.own));
+        let intermediaries = self.intermediaries(owners, connected).into_iter().map(|node| (node, true));
+        sources.extend(intermediaries.filter(|source| !owners.contains(source)));
+        sources.sort_by_key(|(node, _)| (*node != self.own, !connected.contains(node)));
         sources
     }
 
-    /// Returns a connected node in the region of a live owner, unless this node is in such a region itself.
-    fn intermediary(&self, owners: &[Source], connected: &BTreeSet<NodeNumber>) -> Option<NodeNumber> {
+    /// Returns a connected node in the region of a live owner, and then some of the own region, which ask other nodes
+    /// there. Returns none if the own region has a live owner, or if no connection leads to a region with one.
+    fn intermediaries(&self, owners: &[Source], connected: &BTreeSet<NodeNumber>) -> Vec<NodeNumber> {
         let live_owners = owners.iter().filter(|(_, is_alive)| *is_alive);
         let regions = BTreeSet::from_iter(live_owners.map(|(node, _)| self.region_of(*node)));
-        if regions.contains(&self.region_of(self.own)) {
-            return None;
+        let own_region = self.region_of(self.own);
+        if regions.contains(&own_region) {
+            return Vec::new();
         }
-        let near_an_owner = connected.iter().copied().find(|node| regions.contains(&self.region_of(*node)));
-        near_an_owner.filter(|node| !owners.contains(&(*node, true)))
+        let Some(near_an_owner) = connected.iter().find(|node| regions.contains(&self.region_of(**node)))
+        else {
+            return Vec::new();
+        };
+        let in_own_region = connected.iter().filter(|node| self.region_of(**node) == own_region);
+        [near_an_owner].into_iter().chain(in_own_region.take(FURTHER_INTERMEDIARIES)).copied().collect()
     }
 
     fn region_of(&self, node: NodeNumber) -> Option<RegionCode> {

@@ -295,11 +295,11 @@ async fn node_of_a_large_cluster_uses_its_connections_before_it_dials_an_owner()
     let using = |owners| large_cluster_using(owners, ConfigHash([9; 16]));
     let neighbours = [25, 26, 27, 28, 29];
 
-    assert_eq!(asked(using(&[1]), &neighbours).await, [26, 1], "its neighbour in the owner's region");
-    assert_eq!(asked(using(&[1, 26]), &neighbours).await, [26, 1], "a neighbour that is an owner");
-    assert_eq!(asked(using(&[1, 29]), &neighbours).await, [29, 26, 1], "an owner before an intermediary");
+    assert_eq!(asked(using(&[1]), &neighbours).await, [26, 25, 1], "its neighbour in the owner's region");
+    assert_eq!(asked(using(&[1, 26]), &neighbours).await, [26, 25, 1], "a neighbour that is an owner");
+    assert_eq!(asked(using(&[1, 29]), &neighbours).await, [29, 26, 25, 1], "an owner before an intermediary");
     assert_eq!(asked(using(&[1, 5]), &neighbours).await, [5, 1], "an owner in its own region");
-    assert_eq!(asked(using(&[1]), &[27]).await, [1], "no connection into the owner's region");
+    assert_eq!(asked(using(&[1]), &[25, 27]).await, [1], "no connection into the owner's region");
 }
 
 #[test]
