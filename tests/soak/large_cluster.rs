@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use crate::support::cluster::json_string;
 use crate::support::{Cluster, Request, TIMEOUT, eventually, run_alone};
 
 /// Whom a node meets during the launch depends on the order of the joins, so the test counts the connections of one that
@@ -26,14 +27,9 @@ fn node_that_returns_to_a_large_cluster_connects_to_few_others_and_reaches_a_mac
     }
     assert_eq!(niceness(&cluster, "iad-4"), (niceness(&cluster, "iad-1") + LOWERED_BY).min(19));
 
-    cluster.skein(&["chaos", "inject", "kill", RETURNING]).expect_success();
-    wait_until_all_see(&cluster, "its death", false);
-    cluster.skein(&["chaos", "heal"]).expect_success();
-    wait_until_all_see(&cluster, "its return", true);
+    kill_and_heal(&cluster);
 
-    let page = cluster.metrics_page(RETURNING);
-    let links = page.lines().filter(|line| line.starts_with("skein_backhaul_sent_packets{"));
-    let connections = links.filter(|line| !line.ends_with(" 0")).count();
+    let connections = connections_of(&cluster, RETURNING);
     assert!((1..25).contains(&connections), "{connections} connections");
 
     let directory = tempfile::tempdir().unwrap();
@@ -44,6 +40,31 @@ fn node_that_returns_to_a_large_cluster_connects_to_few_others_and_reaches_a_mac
 
     let reply = Request::get(cluster.dedicated_endpoint("far", RETURNING), "/").expect_success();
     assert_eq!(reply.json()["region"], "iad");
+}
+
+#[test]
+fn new_configuration_reaches_all_nodes_of_a_large_cluster_without_a_connection_from_each_to_its_owner() {
+    run_alone();
+    let cluster = Cluster::up(&["--regions", "iad:20,lhr:6", "--no-demo"]);
+    cluster.skein(&["apps", "create", "far"]).expect_success();
+    for _ in 0..6 {
+        cluster.skein(&["machine", "run", "-a", "far", "-r", "lhr", "skein/hello"]).expect_success();
+    }
+    let machine = cluster.machines("far").into_iter().find(|machine| machine["node"] == RETURNING).unwrap();
+    kill_and_heal(&cluster);
+
+    let id = json_string(&machine["id"]);
+    cluster.skein(&["machine", "update", &id, "-a", "far", "-m", "colour=crimson"]).expect_success();
+
+    // A list of Machines would connect to their nodes, so the test reads each node's cache of configurations.
+    for node in cluster.node_names() {
+        eventually("the node has the new configuration", TIMEOUT, || {
+            let cache = std::fs::read(cluster.data_dir(&node).join("configs.redb")).unwrap();
+            if String::from_utf8_lossy(&cache).contains("crimson") { Ok(()) } else { Err(&node) }
+        });
+    }
+    let connections = connections_of(&cluster, RETURNING);
+    assert!((1..20).contains(&connections), "{connections} connections");
 }
 
 #[test]
@@ -73,6 +94,19 @@ fn assert_returns_after_a_restart(cluster: &Cluster) {
     let nodes = cluster.api_at("lhr-1", "GET", "/skein/v1/nodes").expect_success().json();
     let node = nodes.as_array().unwrap().iter().find(|node| node["name"] == RETURNING).unwrap();
     assert!(node["alive"] == true && node["draining"] == false, "{node}");
+}
+
+fn kill_and_heal(cluster: &Cluster) {
+    cluster.skein(&["chaos", "inject", "kill", RETURNING]).expect_success();
+    wait_until_all_see(cluster, "its death", false);
+    cluster.skein(&["chaos", "heal"]).expect_success();
+    wait_until_all_see(cluster, "its return", true);
+}
+
+fn connections_of(cluster: &Cluster, node: &str) -> usize {
+    let page = cluster.metrics_page(node);
+    let links = page.lines().filter(|line| line.starts_with("skein_backhaul_sent_packets{"));
+    links.filter(|line| !line.ends_with(" 0")).count()
 }
 
 fn niceness(cluster: &Cluster, node: &str) -> i32 {
