@@ -1,6 +1,6 @@
 //! Fetches the configurations of Machines for the cluster view. Gossip carries only the hash of a
 //! configuration; the JSON comes from an owner: a node, possibly this one, that has a Machine with this
-//! configuration. In a large cluster, another node of the owner's region may pass it on.
+//! configuration. In a large cluster, other nodes may pass it on.
 //!
 //! Every configuration that is missing in the cluster view is requested until the cluster view has it: one
 //! request per hash and at most [`MAX_IN_FLIGHT`] requests at a time, with exponential backoff unless a
@@ -79,8 +79,8 @@ pub fn canonical(config: &MachineConfig) -> serde_json::Result<(Bytes, ConfigHas
     Ok((json.into(), hash))
 }
 
-/// Returns the JSON of a configuration for a node that has asked this one, although this one is no owner. Only the nodes
-/// of a large cluster do that on purpose. The answer waits for this node's own request, as long as the other node waits.
+/// Answers a request for a configuration that this node does not own. In a large cluster, it waits up to the first timeout
+/// of a request for its own copy to arrive. In a small cluster it returns `None` at once, since all nodes ask the owners.
 pub async fn pass_on(reader: &ClusterViewReader, hash: ConfigHash) -> Option<Bytes> {
     if !reader.load().cluster_store.is_large_cluster() {
         return None;

@@ -1,8 +1,8 @@
 //! Decides in which order a node asks other nodes for a configuration.
 //!
 //! All nodes learn of a new configuration at about the same time. In a large cluster few of them are connected to its
-//! owner, and their handshakes together would overload it. So only the owner's region asks the owner, and the other nodes
-//! ask their neighbour in that region, which is the way that gossip takes too.
+//! owner, and their handshakes together would overload it. So nodes outside the owner's region first ask their neighbour
+//! in that region, which is the way that gossip takes too.
 
 use std::collections::BTreeSet;
 
