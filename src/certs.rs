@@ -133,8 +133,9 @@ async fn run_for_wildcard(command: CertsCommand, client: &Client, ctx: &Ctx) -> 
                 private_key: read(&private_key)?,
                 vouch: false,
             };
-            let detail = client.import_wildcard(&body).await?;
+            let mut detail = client.import_wildcard(&body).await?;
             client.barrier().await?;
+            summarize_failed_order(&mut detail, None, ctx);
             detail
         }
         CertsCommand::Remove { hostname, custom, acme, confirmed, .. } => {
@@ -219,8 +220,9 @@ pub(crate) async fn run(command: CertsCommand, ctx: &Ctx) -> anyhow::Result<()> 
             let fullchain = read(&fullchain)?;
             let private_key = read(&private_key)?;
             let body = CustomCertificate { hostname, fullchain, private_key, vouch: true };
-            let detail = client.import_certificate(&app, &body).await?;
+            let mut detail = client.import_certificate(&app, &body).await?;
             client.barrier().await?;
+            summarize_failed_order(&mut detail, Some(&app), ctx);
             print_warning(&detail);
             print_detail(&detail, &app, ctx)
         }
@@ -320,6 +322,24 @@ fn print_warning(detail: &CertificateDetail) {
     if let Some(warning) = &detail.warning {
         out::note(&format!("{}: {warning}", detail.hostname));
     }
+}
+
+/// Prints one line in place of the errors of a pending order, if the certificate that was just imported is served.
+/// Those errors would read like a failure of the import, and may advise another one. JSON output keeps them.
+fn summarize_failed_order(detail: &mut CertificateDetail, app: Option<&AppName>, ctx: &Ctx) {
+    let is_served =
+        detail.certificates.iter().any(|entry| entry.source == "custom" && entry.status == "active");
+    if ctx.json || !is_served || !detail.acme_requested || detail.validation_errors.is_empty() {
+        return;
+    }
+
+    detail.validation_errors.clear();
+    let hostname = quote_wildcard(&detail.hostname);
+    let app = app.map(|app| format!(" -a {app}")).unwrap_or_default();
+    out::note(&format!(
+        "the imported certificate is served. The order of another one has failed and is retried: `skein certs show \
+         {hostname}{app}` gives the reason, and `skein certs remove {hostname}{app} --acme` ends it"
+    ));
 }
 
 fn table(names: &[CertificateSummary]) -> Table {

@@ -102,6 +102,39 @@ fn imported_certificate_is_served_at_every_edge_until_removed() {
 }
 
 #[test]
+fn import_after_a_failed_order_says_that_it_is_served_and_how_to_end_the_order() {
+    let cluster = Cluster::up(&["--regions", "iad"]);
+    let certs = |command: &str, options: &[&str]| {
+        let result =
+            cluster.skein(&[&["certs", command, "rsa.example.org", "-a", "hello"], options].concat());
+        assert!(result.status.success(), "{result:?}");
+        result
+    };
+    certs("add", &[]);
+    let failed = certs("check", &[]);
+    assert!(failed.stderr.contains("next: "), "{failed:?}");
+
+    let directory = concat!(env!("CARGO_MANIFEST_DIR"), "/cluster/src/certificates/import/testdata");
+    let fullchain = format!("{directory}/rsa.pem");
+    let key = format!("{directory}/rsa.key");
+    let files = ["--fullchain", &fullchain, "--private-key", &key];
+    let imported = certs("import", &files);
+    assert!(!imported.stderr.contains("next: "), "{imported:?}");
+    assert!(imported.stderr.contains("the imported certificate is served"), "{imported:?}");
+    assert!(imported.stderr.contains("`skein certs remove rsa.example.org -a hello --acme`"), "{imported:?}");
+
+    // Someone who still wants the ordered certificate needs the reason.
+    let shown = certs("show", &[]);
+    assert!(shown.stderr.contains("next: "), "{shown:?}");
+    let as_json = certs("import", &[&files[..], &["--json"]].concat());
+    assert!(as_json.stdout.contains("remediation"), "{as_json:?}");
+
+    certs("remove", &["--acme"]);
+    let shown = certs("show", &[]);
+    assert!(shown.stdout.contains("active") && !shown.stderr.contains("next: "), "{shown:?}");
+}
+
+#[test]
 fn international_host_name_gets_the_form_that_browsers_send() {
     let cluster = Cluster::shared(&["--regions", "iad,lhr"]);
     cluster.skein(&["apps", "create", "books"]).expect_success();
