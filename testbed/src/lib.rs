@@ -39,4 +39,4 @@ pub use otlp::{Collector, CollectorError, Store, StoreLimits, Viewer};
 pub use process::{adopt_orphans, wait_for_orphans};
 pub use spec::{MAX_NODES, NodeSpec, SpecError, by_count, by_regions, default_nodes};
 pub use starter::Progress;
-pub use testbed::{RESTART_TIMEOUT, Testbed};
+pub use testbed::{CutLinks, RESTART_TIMEOUT, Testbed};

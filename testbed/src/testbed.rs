@@ -1,5 +1,6 @@
 //! A running cluster on this host, as controlled by its launcher.
 
+mod cut_links;
 mod membership;
 mod shared_barrier;
 mod visibility;
@@ -18,6 +19,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
+pub use self::cut_links::CutLinks;
 use crate::error::TestbedError;
 use crate::home::{ClusterDir, Lock};
 use crate::node::{Node, NodeView, ProcessState};
@@ -50,6 +52,7 @@ struct Inner {
     /// Held while a node is added or removed.
     membership_lock: tokio::sync::Mutex<()>,
     shared_barrier: shared_barrier::SharedBarrier,
+    cut_links: Mutex<CutLinks>,
     starter: Arc<Starter>,
     token: String,
     client: Client,
@@ -85,6 +88,7 @@ impl Testbed {
             nodes: Mutex::new(nodes),
             membership_lock: tokio::sync::Mutex::default(),
             shared_barrier: Default::default(),
+            cut_links: Mutex::default(),
             starter,
             token,
             client,
@@ -268,7 +272,7 @@ impl Testbed {
     }
 
     /// Restarts a node with the same configuration. A running node is first drained and terminated, and the
-    /// drain is cleared after the start. Returns when every live node sees the restarted node.
+    /// drain is cleared after the start. Returns when every running node that can reach the restarted node sees it.
     ///
     /// # Errors
     /// If there is no such node, it ends during its start, or the others do not see it in time.
@@ -335,7 +339,7 @@ impl Testbed {
         Ok(bound)
     }
 
-    /// Waits until all running nodes see a node that has just started.
+    /// Waits until a node that has just started is seen by all running nodes that can reach it.
     async fn put_in_service(&self, node: &Node) -> Result<(), TestbedError> {
         self.watch(node);
         self.0.changes.send_modify(|count| *count += 1);
@@ -364,9 +368,10 @@ impl Testbed {
     }
 
     /// A barrier opens a link to every node. The first ready node usually leads the cluster store, and has those links
-    /// already. If no node is ready, the barrier runs on `started`.
+    /// already. If no node that `started` can reach is ready, the barrier runs on `started`.
     async fn barrier_on_first_ready_node(&self, started: &Node) -> Result<(), TestbedError> {
-        match self.members().iter().find(|node| node.view().ready) {
+        let reachable = self.reachable_from(&started.spec.name);
+        match self.members().iter().find(|node| node.view().ready && reachable.contains(&node.spec.name)) {
             Some(first) => self.barrier_on(first).await,
             None => self.barrier_on(started).await,
         }

@@ -161,6 +161,37 @@ fn injected_partition_is_listed_and_can_be_healed() {
 }
 
 #[test]
+fn nodes_restart_on_either_side_of_a_partition() {
+    let cluster = Cluster::up(&["--regions", "iad,lhr,nrt"]);
+    let living_nodes = |observer: &str| -> Vec<String> {
+        let nodes = cluster.api_at(observer, "GET", "/skein/v1/nodes").reply().json();
+        let alive = nodes.as_array().unwrap().iter().filter(|node| node["alive"] == true);
+        let mut names: Vec<String> = alive.map(|node| json_string(&node["name"])).collect();
+        names.sort();
+        names
+    };
+    let wait_for_partition = || {
+        eventually("iad-1 sees only its own side", TIMEOUT, || match living_nodes("iad-1") {
+            names if names == ["iad-1", "lhr-1"] => Ok(()),
+            names => Err(names),
+        });
+    };
+    cluster.skein(&["chaos", "inject", "partition", "nrt"]).expect_success();
+    wait_for_partition();
+
+    cluster.skein(&["chaos", "inject", "restart", "lhr-1"]).expect_success();
+    assert!(living_nodes("iad-1").contains(&"lhr-1".to_owned()));
+    assert_eq!(cluster.get("hello", "lhr-1", "/").status, 200);
+    cluster.skein(&["chaos", "inject", "restart", "nrt-1"]).expect_success();
+    wait_for_partition();
+
+    // Without the partition, a restart waits for all nodes again.
+    cluster.skein(&["chaos", "heal"]).expect_success();
+    cluster.skein(&["chaos", "inject", "restart", "lhr-1"]).expect_success();
+    assert_eq!(living_nodes("lhr-1"), ["iad-1", "lhr-1", "nrt-1"]);
+}
+
+#[test]
 fn apps_and_machines_survive_a_kill_of_all_nodes() {
     let cluster = Cluster::up(&["--regions", "iad,lhr"]);
     cluster.skein(&["apps", "create", "kept"]).expect_success();

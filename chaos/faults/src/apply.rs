@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use skein_api_client::{Call, CallError, Client};
-use skein_api_types::LinksJson;
+use skein_api_types::{LinkJson, LinksJson};
 use skein_model::NodeName;
 use skein_model::app_faults::{AppEffect, AppFault};
 use skein_model::node_faults::NodeFaults;
-use skein_testbed::{NodeSpec, NodeView, Testbed};
+use skein_testbed::{CutLinks, NodeSpec, NodeView, Testbed};
 
 use crate::error::ChaosError;
 use crate::family::AffectedMachine;
@@ -60,6 +60,7 @@ impl AppliedFaults {
         let nodes = testbed.nodes();
         let specs: Vec<NodeSpec> = nodes.iter().map(|node| node.spec.clone()).collect();
         let link_rules = rules(active.iter().map(|(fault, _)| fault), &specs)?;
+        testbed.set_cut_links(cut_links(&specs, &link_rules));
         self.0.retain(|name, _| specs.iter().any(|node| node.name == *name));
         let mut failed = None;
         for (node, rules) in nodes.iter().zip(link_rules) {
@@ -93,6 +94,17 @@ impl AppliedFaults {
         }
         failed.map_or(Ok(()), Err)
     }
+}
+
+/// Returns the links that drop all packets. `rules` has the rules of each of `nodes`, in order.
+fn cut_links(nodes: &[NodeSpec], rules: &[Vec<LinkJson>]) -> CutLinks {
+    let mut links = CutLinks::default();
+    for (sender, rules) in nodes.iter().zip(rules) {
+        for link in rules.iter().filter(|link| link.rule.cut || link.rule.loss >= 1.0) {
+            links.insert(&sender.name, &link.peer);
+        }
+    }
+    links
 }
 
 async fn send_app_faults(

@@ -19,7 +19,7 @@ const JOIN_TTL_SECONDS: u64 = 600;
 const PORT_KEYS: [&str; 2] = ["local_http_port", "local_https_port"];
 
 impl Testbed {
-    /// Starts a new node with the options of the others. Returns when every running node sees it.
+    /// Starts a new node with the options of the others. Returns when every running node that can reach it sees it.
     ///
     /// # Errors
     /// If the testbed is full, the cluster store takes no change, or the node does not start.

@@ -1,5 +1,7 @@
 //! Waits until the nodes of a testbed see each other.
 
+use std::collections::BTreeSet;
+use std::sync::PoisonError;
 use std::time::Duration;
 
 use skein_api_client::{CallError, ErrorChain};
@@ -8,7 +10,7 @@ use skein_model::NodeName;
 use skein_model::facts::LARGE_CLUSTER;
 use tokio::time::Instant;
 
-use super::{CALL_TIMEOUT, Testbed};
+use super::{CALL_TIMEOUT, CutLinks, Testbed};
 use crate::error::TestbedError;
 use crate::node::{NodeView, ProcessState};
 use crate::starter::POLL_INTERVAL;
@@ -23,6 +25,18 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
 const CATCH_UP_PAUSE: Duration = Duration::from_secs(1);
 
 impl Testbed {
+    /// Records the links that faults cut. The start of a node does not wait for the other side of a partition.
+    pub fn set_cut_links(&self, links: CutLinks) {
+        *self.0.cut_links.lock().unwrap_or_else(PoisonError::into_inner) = links;
+    }
+
+    /// Returns `node`, and the running nodes that no partition separates from it.
+    pub(super) fn reachable_from(&self, node: &NodeName) -> BTreeSet<NodeName> {
+        let running = self.nodes().into_iter().filter(|view| view.process_state == ProcessState::Running);
+        let running = running.map(|view| view.spec.name).collect();
+        self.0.cut_links.lock().unwrap_or_else(PoisonError::into_inner).reachable(node, running)
+    }
+
     /// Waits until every node sees all nodes.
     pub(crate) async fn wait_until_ready(&self) -> Result<(), TestbedError> {
         self.wait_until_visible(Instant::now() + self.ready_timeout(), None).await?;
@@ -67,8 +81,8 @@ impl Testbed {
     }
 
     /// Waits until each node sees all nodes alive and in service. With `restarted`, waits only until the
-    /// other running nodes see this node alive and in service, and it sees them alive. The others may be
-    /// draining, or partitioned from each other.
+    /// running nodes that this node can reach see it alive and in service, and it sees them alive. The others
+    /// may be draining, or partitioned from each other.
     pub(super) async fn wait_until_visible(
         &self,
         deadline: Instant,
@@ -86,6 +100,9 @@ impl Testbed {
                     && let ProcessState::Exited(how) = started.view().process_state
                 {
                     return Err(self.0.starter.startup_error(started, how));
+                }
+                if restarted.is_some_and(|name| !self.reachable_from(name).contains(&node.spec.name)) {
+                    break;
                 }
                 let Some(api) = node.view().api().map(str::to_owned) else { break };
                 let status = match self.client(&api, CALL_TIMEOUT).nodes().await {
@@ -124,16 +141,13 @@ impl Testbed {
         let is_seen = |name: &NodeName, in_service: bool| {
             seen.iter().any(|node| node.name == *name && node.alive && !(in_service && node.draining))
         };
+        let reachable = self.reachable_from(observer);
         let is_visible = |node: &NodeView| {
             let name = &node.spec.name;
             match restarted {
                 None => is_seen(name, true),
                 Some(restarted) if restarted == name => is_seen(name, true),
-                Some(restarted) => {
-                    restarted != observer
-                        || node.process_state != ProcessState::Running
-                        || is_seen(name, false)
-                }
+                Some(restarted) => restarted != observer || !reachable.contains(name) || is_seen(name, false),
             }
         };
         let nodes = self.nodes();
