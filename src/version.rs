@@ -40,13 +40,32 @@ pub(crate) fn run(ctx: &Ctx) -> anyhow::Result<()> {
             "format_level": NEWEST_LEVEL, "commit": commit,
         }));
     }
-    let commit = commit.map(|commit| format!(", commit {commit}")).unwrap_or_default();
-    out::data(&format!("skein {VERSION} linux/{architecture} (format level {NEWEST_LEVEL}{commit})"))
+    out::data(&describe())
+}
+
+fn describe() -> String {
+    let architecture = own_architecture();
+    let commit = build().commit.map(|commit| format!(", commit {commit}")).unwrap_or_default();
+    format!("skein {VERSION} linux/{architecture} (format level {NEWEST_LEVEL}{commit})")
+}
+
+/// Reads the format level from the output of another binary's `skein version`.
+pub(crate) fn format_level_in(line: &str) -> Option<u32> {
+    let (_, rest) = line.split_once(" (format level ")?;
+    rest.split([',', ')']).next()?.parse().ok()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn format_level_is_read_from_the_version_line() {
+        assert_eq!(format_level_in(&describe()), Some(NEWEST_LEVEL));
+        assert_eq!(format_level_in("skein 0.5.0 linux/aarch64 (format level 5, commit fb6fffcb)"), Some(5));
+        assert_eq!(format_level_in("skein 0.4.0 linux/x86_64 (format level 4)"), Some(4));
+        assert_eq!(format_level_in("skein 0.1.0 linux/x86_64"), None);
+    }
 
     #[test]
     fn only_the_level_0_counts_as_unoptimized() {

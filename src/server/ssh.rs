@@ -12,6 +12,7 @@ use tokio::task::JoinSet;
 use super::binary::{Binary, REMEDY};
 use super::protocol::{BINARY, GREETING, HELPER_SUBCOMMAND, Request};
 use crate::progress::Progress;
+use crate::version;
 
 /// The oldest Linux that runs images.
 const MIN_KERNEL: (u32, u32) = (5, 6);
@@ -20,6 +21,8 @@ const SSH_FAILED: i32 = 255;
 /// The end of the line with which `sha256sum` confirms a file.
 const COPY_IS_WHOLE: &str = ": OK";
 const UPLOAD_CHUNK: usize = 1 << 20;
+/// The format level of the only version that has a helper and does not print its level.
+const FIRST_HELPER_LEVEL: u32 = 3;
 
 /// Prints a line with the facts of [`Server`]. The scripts here have no `'`, `\` or `!`, so every login shell passes them on.
 const SURVEY: &str = "s=no; if [ \"$(id -u)\" = 0 ]; then s=root; elif sudo -n true; then s=sudo; fi; \
@@ -163,11 +166,12 @@ impl Server {
     pub(super) async fn helper(&self, binary: Option<&Binary>) -> anyhow::Result<Helper> {
         let copied = binary.filter(|binary| self.installed.as_ref() != Some(&binary.sha256));
         let script = match copied {
-            None => format!("{BINARY} {HELPER_SUBCOMMAND}"),
+            None => format!("{BINARY} version && {BINARY} {HELPER_SUBCOMMAND}"),
             // The copy is in the directory of its final name: other directories may forbid binaries.
             Some(Binary { bytes, sha256, .. }) => format!(
                 "set -e; umask 022; mkdir -p /usr/local/bin; f=/usr/local/bin/.skein.$$; trap \"rm -f $f\" EXIT; trap : HUP PIPE; \
-                 head -c {} > $f; echo \"{sha256}  $f\" | LC_ALL=C sha256sum -c >&2; chmod 755 $f; $f {HELPER_SUBCOMMAND}",
+                 head -c {} > $f; echo \"{sha256}  $f\" | LC_ALL=C sha256sum -c >&2; chmod 755 $f; \
+                 $f version; $f {HELPER_SUBCOMMAND}",
                 bytes.len()
             ),
         };
@@ -185,6 +189,7 @@ impl Server {
             child: JoinSet::from_iter([child.wait_with_output()]),
             input: Some(input),
             output,
+            format_level: FIRST_HELPER_LEVEL,
         };
         let bytes = copied.map_or(&[][..], |binary| &binary.bytes);
         let mut progress = Progress::default();
@@ -193,8 +198,15 @@ impl Server {
             helper.write(chunk).await?;
         }
         drop(progress);
-        while helper.line().await? != GREETING {}
-        Ok(helper)
+        loop {
+            let line = helper.line().await?;
+            if line == GREETING {
+                return Ok(helper);
+            }
+            if let Some(level) = version::format_level_in(&line) {
+                helper.format_level = level;
+            }
+        }
     }
 }
 
@@ -205,6 +217,8 @@ pub(super) struct Helper {
     child: JoinSet<std::io::Result<std::process::Output>>,
     input: Option<ChildStdin>,
     output: Split<BufReader<ChildStdout>>,
+    /// The newest format level that the helper's binary can read.
+    pub(super) format_level: u32,
 }
 
 impl Helper {

@@ -108,6 +108,18 @@ fn check_health(nodes: &[NodeJson]) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// The cluster raises its format level to the lowest one of its nodes. A binary below that may start, but stops following
+/// the cluster store at the first change that it can't read. `levels` has `None` for a node that does not report its own.
+fn check_format_level(binary: u32, levels: impl Iterator<Item = Option<u32>>) -> anyhow::Result<()> {
+    let cluster = levels.map(Option::unwrap_or_default).min().unwrap_or_default();
+    ensure!(
+        binary >= cluster,
+        "the binary reads format level {binary}, and the cluster has level {cluster}, which can't be lowered; name a \
+         newer binary with --program FILE"
+    );
+    Ok(())
+}
+
 /// A voter that has just restarted is ready for clients before it follows a leader again.
 async fn until_voting(client: &Client, voter: &NodeName) -> anyhow::Result<()> {
     let deadline = Instant::now() + VOTER_TIMEOUT;
@@ -138,6 +150,7 @@ async fn upgrade(
     }
     let nodes = client.nodes().await?;
     check_health(&nodes)?;
+    check_format_level(helper.format_level, nodes.iter().map(|node| node.build.format_level))?;
     for voter in nodes.iter().filter(|node| node.is_voter() && node.name != name) {
         until_voting(client, &voter.name).await?;
     }
@@ -162,4 +175,22 @@ async fn drain_and_upgrade(client: &Client, helper: &mut Helper, name: &NodeName
     };
     let Err(error) = restarting.await else { return Ok(()) };
     Err(undrain_after(error, client, name).await)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn going_back_is_refused_only_once_all_nodes_are_upgraded() {
+        let check = |binary, levels: &[Option<u32>]| check_format_level(binary, levels.iter().copied());
+        check(6, &[Some(5), Some(5)]).unwrap();
+        check(6, &[Some(6)]).unwrap();
+        check(5, &[Some(6), Some(5)]).unwrap();
+        check(3, &[Some(6), None]).unwrap();
+
+        let error = check(5, &[Some(6), Some(6)]).unwrap_err().to_string();
+        assert!(error.contains("reads format level 5, and the cluster has level 6"), "{error}");
+        check(4, &[Some(6), Some(5)]).unwrap_err();
+    }
 }

@@ -154,6 +154,29 @@ fn mixed_cluster_deploys_moves_a_volume_and_removes_servers() {
 }
 
 #[test]
+fn binary_below_the_format_level_of_the_cluster_is_refused() {
+    require!(root);
+    require!("sshd", "ssh", "sudo", "jq");
+    let world = World::new();
+    let server = world.server(10);
+    world.init(&server);
+    let process = || server.host.sh("jq .pid /var/lib/skein/bound.json").expect_success();
+    let before = process();
+    // Through this ssh, each binary reports the level of version 0.5.0.
+    let ssh =
+        "#!/bin/bash\nset -o pipefail\n/usr/bin/ssh \"$@\" | sed -u 's/format level [0-9]*/format level 5/'";
+    world.laptop.write("/root/bin/ssh", ssh);
+    world.run("chmod 755 /root/bin/ssh; cp /opt/bin/skein /root/next");
+
+    world.refused(&format!("PATH=/root/bin:$PATH; {UPGRADE}"), &["reads format level 5"]);
+    assert_eq!(process(), before);
+    server.host.sh("cmp /usr/local/bin/skein /opt/bin/skein").expect_success();
+
+    world.run(UPGRADE);
+    assert_ne!(process(), before);
+}
+
+#[test]
 fn upgrade_that_fails_breaks_off_or_meets_another_leaves_one_working_version() {
     require!(root);
     require!("sshd", "ssh", "sudo", "jq");
